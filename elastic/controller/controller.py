@@ -21,6 +21,7 @@ from everstep.elastic.controller.base import journal_entries
 from everstep.elastic.controller.base.ending import end
 from everstep.elastic.controller.base.events import (
     AgentGone,
+    Check,
     DomainLabels,
     Effect,
     Event,
@@ -37,79 +38,42 @@ from everstep.elastic.controller.base.events import (
 from everstep.elastic.controller.base.phases import OVER, Phase, ProtocolError
 from everstep.elastic.controller.burn_in import BurnInJudge
 from everstep.elastic.controller.changes.draining import Draining
+from everstep.elastic.controller.failure_reports import record_failure, record_losses
 from everstep.elastic.controller.job_kinds import create_job
-from everstep.elastic.controller.profiles import Profiles
-from everstep.elastic.controller.state.job import Check, JobInputs, JobReport
+from everstep.elastic.controller.reports import Reports
+from everstep.elastic.controller.state.job import JobInputs
 from everstep.elastic.controller.state.saves import NO_SAVES
+from everstep.elastic.controller.state.saves_on_demand import SavesOnDemand
 from everstep.elastic.controller.takeover import EMPTY_SNAPSHOT, JobSnapshot, TakeOver, take_over
-from everstep.elastic.controller.workers.failures import Incident
 from everstep.elastic.planning.shape.job_shape import JobShape
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import (
-    ConnectionLostEntry,
-    FaultHealedEntry,
-    ForkServerReadyEntry,
-    PodTroubleEntry,
-    SignsDroppedEntry,
-)
+from everstep.elastic.protocol.journal.failures import FaultHealedEntry, PodTroubleEntry
 from everstep.elastic.protocol.journal.job import StoreOutageEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import DrainRequestedEntry
 from everstep.elastic.protocol.messages import (
     AgentRecord,
-    Anomaly,
-    CheckpointRefused,
     CheckpointRequested,
     ComponentFault,
-    ConnectionLost,
-    DeviceNotice,
     DrainRequested,
     Failed,
-    FaultFired,
     Fence,
-    Finalized,
-    ForkServerLost,
-    ForkServerReady,
     HealRequested,
-    Hung,
     NodeAlive,
     NodeProgress,
     NodeReport,
-    PhaseDone,
-    ProbeChanged,
     RollbackRequested,
-    SaveFailed,
     ScaleRequested,
-    SignsDropped,
-    StepDone,
     StopRequested,
-    StorageChecked,
     TimeLimitNear,
-    UserCodeSlow,
 )
-from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.profiles import ProfileProgress
+from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
-from everstep.elastic.protocol.updates import (
-    SettingsChanged,
-    SettingsRequested,
-    UpdateChecked,
-    UpdateRequested,
-)
+from everstep.elastic.protocol.updates import SettingsChanged, SettingsRequested, UpdateRequested
 from everstep.health.events import DeviceId, FaultKind, Severity
 from everstep.health.formatting import duration
 
 DEFAULT_RERUNS = RerunConfig()
-
-_Diagnostic = (
-    DeviceNotice
-    | Hung
-    | ProbeChanged
-    | SignsDropped
-    | FaultFired
-    | ForkServerLost
-    | ForkServerReady
-)
 
 
 class Controller:
@@ -137,9 +101,10 @@ class Controller:
             recorded.operating,
         )
         self._job = create_job(inputs, now)
-        self._draining = Draining(self._job)
+        self._draining = Draining(self._job, self._job.pauses)
         self._burn_in = BurnInJudge(self._job, recorded.burn_in)
-        self._profiles = Profiles(limits.progress_initial_seconds)
+        self._saves = SavesOnDemand(self._job)
+        self._reports = Reports(self._job, self._saves)
 
     @property
     def phase(self) -> Phase:
@@ -188,7 +153,9 @@ class Controller:
                 f"The event {type(event).__name__} is not allowed in phase {self.phase}."
             )
         self._job.phases.begin_event()
-        effects = handler(self, event, now)
+        # This comes first, so that a plan made now may use a GPU whose quarantine is over.
+        effects = [] if self.phase in OVER else self._job.policy.release(now, has_trained=False)
+        effects += handler(self, event, now)
         if self.phase not in OVER:
             effects += self._job.after_event(now, is_tick=isinstance(event, Tick))
         if self.phase not in OVER:
@@ -196,7 +163,7 @@ class Controller:
             effects += self._burn_in.judge()
         if effects and isinstance(finish := effects[-1], Finish):
             # The end closes the journal.
-            effects[-1:] = [*self._job.answer_last_requests(finish), finish]
+            effects[-1:] = [*self._saves.finish(finish), finish]
         return effects
 
     # Handlers. The first line of each is its summary in docs/protocol.md.
@@ -210,7 +177,7 @@ class Controller:
         if request := event.recorded.stop_requested:
             self._job.phases.record_request(request)
         self._burn_in.record(event.recorded.nodes)
-        result = take_over(self._job, event, now)
+        result = take_over(self._job, self._saves, event, now)
         return result + self._draining.improve(now) if self.phase is Phase.RUNNING else result
 
     def _agent_record(self, event: AgentRecord, now: float) -> list[Effect]:
@@ -224,7 +191,7 @@ class Controller:
             job.quarantine.record_return(device, now)
         # The previous agent was lost at an unknown time.
         evidence = "its agent was lost, and a new agent has started"
-        result = job.record_losses(ended, evidence, now)
+        result = record_losses(job, ended, evidence, now)
         result += job.locate([event.node])
         if ended & job.placed:
             names = ", ".join(str(member.device) for member in sorted(ended))
@@ -261,8 +228,8 @@ class Controller:
         is_new = not job.members.is_gone(member)
         job.members.remove(member)
         job.quiescence.record_lost(member)
-        result: list[Effect] = [job.record_failure(event)]
-        generation = max(job.plans, default=0)
+        result: list[Effect] = [record_failure(job, event)]
+        generation = job.planned
         # An update may crash or run out of memory on any GPU, and the old command then returns.
         is_trial = job.updates.is_on_trial(generation)
         is_excused = is_trial and event.failure.severity is Severity.TRANSIENT
@@ -282,7 +249,7 @@ class Controller:
         job = self._job
         lost = job.members.remove_node(event.node)
         needed = lost & job.placed if job.plans else set()
-        result = job.record_losses(lost, event.evidence, now, is_host_silent=event.is_host_silent)
+        result = record_losses(job, lost, event.evidence, now, is_host_silent=event.is_host_silent)
         if needed:
             result += job.stop_ranks(f"node{event.node} is lost", now, urgent=True)
         return result
@@ -318,19 +285,7 @@ class Controller:
 
     def _node_progress(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record a node's committed steps, saves and stalls, and how a training script ended."""
-        job = self._job
-        result: list[Effect] = []
-        job.slow.record_throttling(event.node, event.throttle_reasons)
-        plan = job.plan
-        for note in event.reports:
-            if isinstance(note, StepDone):
-                result += self._record_step(note, plan, now)
-            elif isinstance(note, _Diagnostic):
-                result += self._record_diagnostic(note)
-            else:
-                result += self._record_report(note, now)
-        job.stalls.record_stall(event.node, event.stall)
-        return job.after_reports(result)
+        return self._reports.record(event, now)
 
     def _node_progress_adopting(self, event: NodeProgress, now: float) -> list[Effect]:
         """Record a node's progress during a recovery, and end the job if training is complete.
@@ -393,7 +348,7 @@ class Controller:
         result = result or job.break_stall(job.quiescence.awaited, now)
         if not result and (planned := job.retry_plan(now)) is not None:
             return planned
-        if self._profiles.blocks_any(job.quiescence.awaited, now):
+        if self._reports.profiles.blocks_any(job.quiescence.awaited, now):
             job.quiescence.extend(now, job.quiescence.timeout_seconds)
         if result or not job.quiescence.is_late(now):
             return result
@@ -401,7 +356,11 @@ class Controller:
             if verdict := self._burn_in.judge(may_wait=False):
                 job.quiescence.extend(now, limits.quiesce_timeout_seconds)
                 return verdict
-            return job.start_without_late_workers(now)
+            has_checkpoint = job.saves.is_on and job.saves.newest is not None
+            start = job.start.without_late_workers(job.shape, has_checkpoint=has_checkpoint)
+            if isinstance(start, NoPlan):
+                return job.halt(start.reason, now)
+            return [start, *job.plan_now(now)]
         if job.quiescence.has_fenced and not job.quiescence.agents_asked:
             return job.stop_ranks(
                 "agents did not kill their hung workers", now, urgent=True, ask_agents=True
@@ -425,8 +384,8 @@ class Controller:
             self._draining.improve,
             self._draining.mitigate_stragglers,
             *job.running_checks(),
-            job.advance_update,
-            job.save_if_due,
+            self._draining.advance_update,
+            self._saves.save_if_due,
         )
         for check in checks:
             result = result if self._job.phases.is_interrupted else result + check(now)
@@ -481,7 +440,7 @@ class Controller:
 
     def _checkpoint_requested(self, event: CheckpointRequested, now: float) -> list[Effect]:
         """Record that a user waits for a checkpoint, after which the job trains on."""
-        return self._job.record_checkpoint_request(event)
+        return self._saves.record_request(event.id)
 
     def _time_limit_near(self, event: TimeLimitNear, now: float) -> list[Effect]:
         """Make a checkpoint due, after which the job trains on."""
@@ -500,83 +459,6 @@ class Controller:
         if event.save or (event.is_urgent and job.ending is None):
             return job.stop_saved(event.outcome, event.reason, now, is_urgent=event.is_urgent)
         return end(job.phases, event.outcome, event.reason + job.discard_note())
-
-    # The reports within a node's progress.
-
-    def _record_step(self, done: StepDone, plan: Plan | None, now: float) -> list[Effect]:
-        """Record that a rank has committed a step, unless the job has rolled back since."""
-        job = self._job
-        if done.generation < job.history_since:
-            return []
-        job.commits.record_commit(done.member, done.step)
-        is_timed = not self._profiles.distorts(done)
-        result = job.slow.add(done, plan, now) if plan and is_timed else []
-        if done.is_of_guest(job.plans.get(done.generation)):
-            return result
-        job.record_step(done, is_timed)
-        job.rates.record_step(done)
-        job.saves.record_step(done)
-        return result + job.slow_user_code.record_commit(done)
-
-    def _record_diagnostic(self, note: _Diagnostic) -> list[Effect]:
-        """Journal a finding about a node's health."""
-        job = self._job
-        if isinstance(note, Incident) and not job.failures.record_incident(note):
-            return []
-        match note:
-            case DeviceNotice():
-                return [job.record_failure(note)]
-            case Hung(hang):
-                return [journal_entries.hang_entry(hang, job.step_in_flight())]
-            case ProbeChanged():
-                return [journal_entries.probe_entry(note)]
-            case SignsDropped():
-                return [SignsDroppedEntry(node=note.node, count=note.count)]
-            case FaultFired():
-                job.errors.record_other_cause(job.step_in_flight())
-                return [journal_entries.fault_entry(note)]
-            case ForkServerLost():
-                return [journal_entries.fork_server_entry(note)]
-            case ForkServerReady():
-                return [ForkServerReadyEntry(node=note.node)]
-
-    def _record_report(self, note: object, now: float) -> list[Effect]:
-        """Pass a report to the part of the job that it concerns."""
-        job = self._job
-        if job.errors.may_be_garbage(note):
-            return []
-        match note:
-            case UserCodeSlow():
-                # This worker cannot stop until its code returns, nor can ranks that await it.
-                job.quiescence.extend(now, job.quiescence.timeout_seconds)
-                return job.slow_user_code.record(note)
-            case StorageChecked():
-                job.storage.record(note, now)
-                return []
-            case ProfileProgress():
-                self._profiles.record(note, now)
-                return [journal_entries.profile_entry(note)]
-            case Finalized():
-                return job.saves.record_complete(note) + job.serve_saves()
-            case SaveFailed():
-                return job.record_failed_save(note, now)
-            case CheckpointRefused():
-                return job.refuse_checkpoint(note, now)
-            case UpdateChecked():
-                return job.updates.record_check(note)
-            case Anomaly():
-                return job.record_anomaly(note, now)
-            case PhaseDone() if note.generation == job.generation:
-                return job.record_phase(note)
-            case ConnectionLost() if note.generation == job.generation:
-                job.record_lost_connection(note.member, now, note.detail)
-                job.errors.record_lost_connection(note, now)
-                return [ConnectionLostEntry(member=str(note.member), detail=note.detail)]
-            case _ if isinstance(note, JobReport):
-                return job.record_report(note, now)
-            case _:
-                # A late report of an earlier generation.
-                return []
 
 
 _Handlers = Mapping[type[Any], Callable[[Controller, Any, float], list[Effect]]]

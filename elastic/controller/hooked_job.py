@@ -23,7 +23,7 @@ It connects the parts in this folder, which add the following to the phases that
 - **A GPU that is proven wrong** is removed, unless many fail the same check (`proofs`).
 - **Bad batches are skipped**, if need be from an earlier state, and also on request (`rollbacks`).
 - **The command or the size may change** while the job runs (`updates`, `planned_changes`).
-- **The script ends the job**, and to end sooner the job first saves (`ending`, `ending_table`).
+- **The script ends the job**, and to end sooner the job first saves (`shutdown`).
 """
 
 from __future__ import annotations
@@ -31,8 +31,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 
-from everstep.elastic.controller.base.errors import CANNOT_SAVE
-from everstep.elastic.controller.base.events import Effect, SnapshotsFound
+from everstep.elastic.controller.base.events import Check, Effect, JobReport, SnapshotsFound
 from everstep.elastic.controller.base.journal_entries import plan_entry
 from everstep.elastic.controller.base.phases import ADOPTING, OVER
 from everstep.elastic.controller.changes.guest_calibration import GuestCalibration
@@ -42,14 +41,12 @@ from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.changes.planned_changes import PlannedChanges
 from everstep.elastic.controller.hangs.hung_ranks import HungRanks
 from everstep.elastic.controller.hangs.hung_storage import HungStorage
-from everstep.elastic.controller.policy.plain_command import why_no_attempt
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.policy.restrictions import Restrictions, situation_of
 from everstep.elastic.controller.recovery.in_place import InPlace
 from everstep.elastic.controller.recovery.plan_choice import PlanChoice
 from everstep.elastic.controller.recovery.problems import Problems
 from everstep.elastic.controller.recovery.ranks_kept import RanksKept
-from everstep.elastic.controller.recovery.repeated_steps import RepeatedSteps
 from everstep.elastic.controller.recovery.state_choice import StateChoice
 from everstep.elastic.controller.recovery.training_on import TrainingOn
 from everstep.elastic.controller.recovery.warm_ups import WarmUps
@@ -63,15 +60,12 @@ from everstep.elastic.controller.snapshots.snapshot_requests import SnapshotRequ
 from everstep.elastic.controller.snapshots.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.snapshots.terminations import HURRY, Terminations
-from everstep.elastic.controller.state.job import Check, Job, JobInputs, JobReport
+from everstep.elastic.controller.state.job import Job, JobInputs
 from everstep.elastic.planning.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Error, ErrorKind, Response
 from everstep.elastic.protocol.bans import Ban, Source, Subject, bans_for_mismatches
-from everstep.elastic.protocol.gpu_memory import MemoryProfile
-from everstep.elastic.protocol.journal.checkpoints import (
-    SnapshotDamagedEntry,
-)
+from everstep.elastic.protocol.journal.checkpoints import SnapshotDamagedEntry
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
@@ -103,7 +97,6 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.proofs import ProofsFound
-from everstep.elastic.protocol.recovery_checks import RecoveryKind
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 
@@ -136,18 +129,16 @@ class HookedJob(Job):
     def __init__(self, inputs: JobInputs, now: float) -> None:
         super().__init__(inputs, now)
         self.shape = self.updates.switch_shape(self.shape)
-        checkpoints = inputs.checkpoints
-        self._world_size = workers = inputs.shape.workers
-        saves = self.saves
+        workers = inputs.shape.workers
 
         # The failure policy, the training state and the end, on which most other parts rely.
         self.policy = policy = FailurePolicy(self, inputs.record, self._findings)
         self.errors = policy.evidence
         self._checks = checks = RecoveryChecks(self, workers)
-        self._states = states = States(self, saves, checkpoints, checks)
+        self._states = states = States(self, checks)
         self._overruling = Overruling(self, states, checks)
         self._requests = SnapshotRequests(self)
-        self._end = end = Shutdown(self, states, policy, self._requests, checkpoints, workers)
+        self._end = end = Shutdown(self, states, policy, self._requests, workers)
 
         # What goes wrong.
         self._terminations = Terminations(self, states, self._requests)
@@ -155,28 +146,27 @@ class HookedJob(Job):
         self._suspects = Suspects(self)
         self._results = WrongResults(self, policy, states, end, self._rollbacks, self._suspects)
         self._problems = Problems(self, policy, states, checks, self._results)
-        self._proofs = Proofs(self, policy, self._rollbacks)
+        self._proofs = Proofs(self, self._rollbacks)
         self._hung = HungRanks(self, self.errors)
         self._hung_storage = HungStorage(self, policy)
 
         # What the job measures, and the changes that it makes while it trains.
-        self._calibration = GuestCalibration(self, self._learn_slowdown)
-        self._memory = MemoryReadings(self, self._learn_memory)
-        self._pauses = Pauses(self)
+        self.pauses = Pauses(self)
+        self._calibration = GuestCalibration(self, self.pauses)
+        self._memory = MemoryReadings(self)
         self._changes = PlannedChanges(self, states, checks)
 
         # The ranks' processes.
-        self._in_place = InPlace(self, policy, self._pauses, self._why_new_processes)
+        self._in_place = InPlace(self, policy, self.pauses, states, checks, self._results)
         self._warm_ups = WarmUps(self, self._in_place)
         self._kept: RanksKept | None = None
 
         # The next plan.
-        self._search = SnapshotSearch(self, states, saves)
+        self._search = SnapshotSearch(self, states)
         self._restrictions = Restrictions(self)
         self._state_choice = StateChoice(
-            self, saves, states, self._search, self._rollbacks, self._results, end
+            self, states, self._search, self._rollbacks, self._results, end
         )
-        repeats = RepeatedSteps(self, self.updates, states, checks, self._results, self._in_place)
         self._plan_choice = PlanChoice(
             self,
             policy,
@@ -185,7 +175,8 @@ class HookedJob(Job):
             self._terminations,
             self._in_place,
             TrainingOn(self, checks, self._in_place, self._warm_ups),
-            repeats,
+            checks,
+            self._results,
             end,
         )
 
@@ -204,7 +195,7 @@ class HookedJob(Job):
         """Record the step's time, which shows how long a restart took and how fast guests are."""
         self._memory.record(done.memory)
         self._requests.record_commit(done)
-        self._pauses.record_step(done)
+        self.pauses.record_step(done)
         if self._kept is not None:
             self._kept.record(done)
         if is_timed:
@@ -212,7 +203,7 @@ class HookedJob(Job):
 
     def record_report(self, note: JobReport, now: float) -> list[Effect]:
         """Record a report about the user's script or a snapshot. `complete_if_done` acts on it."""
-        is_current = getattr(note, "generation", None) == max(self.plans, default=0)
+        is_current = getattr(note, "generation", None) == self.planned
         match note:
             case ScriptEnded() if is_current:
                 self._end.record_script_end(note, now)
@@ -252,21 +243,18 @@ class HookedJob(Job):
                 self._search.record_found(note)
         return []
 
-    def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """Record a failure, or a warning about a GPU that may be about to fail."""
+    def record_failure(self, failed: Failed | DeviceNotice, entry: FailureEntry) -> None:
+        """Learn from a failure, or from a warning about a GPU that may be about to fail."""
         if isinstance(failed, DeviceNotice):
             self._requests.record_warning(failed.failure.device)
-        entry = super().record_failure(failed)
-        if isinstance(entry, FailureEntry):
-            self._proofs.record_failure(entry)
-        return entry
+        self._proofs.record_failure(entry)
 
-    def _record_error(self, failed: Failed) -> None:
-        self.errors.record_failure(failed, self.step_in_flight())
-
-    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
         """Load an older state. If the storage is away, the failure policy decides instead."""
-        return self._problems.record_refused_checkpoint(refused, now)
+        result = self.saves.exclude(refused)
+        if refused.generation != self.planned:
+            return result
+        return result + self._problems.record_refused_checkpoint(refused, now)
 
     def record_phase(self, done: PhaseDone) -> list[Effect]:
         """Record that a rank finished a phase of its startup."""
@@ -298,7 +286,7 @@ class HookedJob(Job):
         The reports are read from the workers' statuses and from the journal.
         """
         self.saves.recall(journaled, self.plans)
-        self._pauses.recall(journaled)
+        self.pauses.recall(journaled)
         self._states.recall(journaled)
         self._suspects.recall(journaled)
         self._proofs.recall(journaled, now)
@@ -336,7 +324,7 @@ class HookedJob(Job):
         if self.plan is not None and self.committed >= self.plan.resume_step:
             self._results.readmit_suspects()
         result = self.end_if_saved(now)
-        if self._announced or self.phases.is_interrupted:
+        if self.announced or self.phases.is_interrupted:
             return result
         return result + self._problems.stop_ranks_if_due(now)
 
@@ -359,19 +347,6 @@ class HookedJob(Job):
         return super().recover_blindly(cause, now, abort_all=True)
 
     # The ranks' processes.
-
-    def _why_new_processes(self) -> str:
-        """Return what in the job's present state rules out a recovery in place, or ""."""
-        latest = max(self.plans)
-        if self.ending is not None:
-            return "the job is ending"
-        if self._next_trial or self.updates.is_on_trial(latest):
-            return "an update changes the command"
-        if why := self._results.why_new_processes:
-            return why
-        if self._states.why_no_snapshots:
-            return "the job takes no snapshots"
-        return self._checks.why_new_processes
 
     def _with_processes(self, quiesce: Quiesce) -> Quiesce:
         quiesce = self._terminations.add_to_order(quiesce)
@@ -399,12 +374,6 @@ class HookedJob(Job):
         if why and Subject.SNAPSHOTS not in self.bans.features():
             bans.append(Ban(subject=Subject.SNAPSHOTS, source=Source.RANK, reason=why))
         return bans
-
-    def _learn_slowdown(self, slowdown: float) -> None:
-        self.shape = self.shape.with_megatron(guest_slowdown=slowdown)
-
-    def _learn_memory(self, memory: MemoryProfile | None) -> None:
-        self.shape = self.shape.with_megatron(memory=memory)
 
     def nodes_in_use(self) -> frozenset[int]:
         """Return the nodes that the job needs, which therefore may not leave it.
@@ -451,11 +420,8 @@ class HookedJob(Job):
         # A replay's proofs stop the ranks at once, so no tick may have come since.
         result += self._proofs.check(now)
         self._checks.faulty = self._proofs.faulty()
-        effects, state = self._state_choice.choose(
-            now,
-            is_trial=self._next_trial is not None,
-            has_failed_load=self.errors.first is not None and self.errors.first.is_in_load,
-        )
+        has_failed_load = self.errors.first is not None and self.errors.first.is_in_load
+        effects, state = self._state_choice.choose(now, has_failed_load=has_failed_load)
         result += effects
         if state is None:
             return result
@@ -471,9 +437,9 @@ class HookedJob(Job):
         self.saves.are_given_up = self.policy.record.cannot_save and is_safe
         if not self.plans:
             self._suspects.ban_again(now)
-        self.shape = self.updates.switch_shape(self.shape, self._next_trial)
+        self.shape = self.updates.switch_shape(self.shape, self.next_trial)
 
-        choice = self._plan_choice.choose(state, now, is_trial=self._next_trial is not None)
+        choice = self._plan_choice.choose(state, now)
         if isinstance(choice, list):
             return result + choice
         return result + self._end.store(now) + self._publish_restart(choice, now)
@@ -482,7 +448,7 @@ class HookedJob(Job):
         """Have the policy judge the latest plan, and halt or return to the old size if told to."""
         committed = max(state.step, self.committed)
         result = self.policy.judge(committed, now, self._in_place.error_in_leaving(now))
-        result += self._leave_wrong_size()
+        result += self._changes.leave_wrong_size()
         decision = self.policy.decision
         if decision is None or self.ending is not None:
             return result
@@ -491,21 +457,7 @@ class HookedJob(Job):
         size = self.scaling.size_before(self.shape)
         if decision.response is Response.REVERT_SIZE and size is not None:
             reason = f"it could not train at a size of {self.shape.replicas}: {decision.reason}"
-            self.shape = dataclasses.replace(self.shape, replicas=size)
-            result += self.scaling.revert(reason, self.generation)
-            self.resize()
-        return result
-
-    def _leave_wrong_size(self) -> list[Effect]:
-        """Return to the script's own size, if one that the job has scaled to fails a later step."""
-        why = self._checks.why_not(RecoveryKind.FEWER_REPLICAS)
-        size = self.shape.scaling.first if self.shape.scaling else self.shape.replicas
-        is_wrong = why and self._checks.has_stopped and self.has_trained
-        if not is_wrong or size == self.shape.replicas or self.ending is not None:
-            return []
-        self.shape = dataclasses.replace(self.shape, replicas=size)
-        result = self.scaling.revert(why, self.generation, size)
-        self.resize()
+            result += self.return_to_size(size, reason)
         return result
 
     def _publish_restart(self, plan: Plan, now: float) -> list[Effect]:
@@ -523,12 +475,12 @@ class HookedJob(Job):
         result = self.policy.store()
         measured = self._calibration.annotate_plan(plan)
         measured = self._memory.annotate_plan(measured)
-        cause = self.failures.with_first_failure(self._announced.cause if self._announced else "")
-        measured, reverted = self.updates.annotate_plan(measured, self._next_trial, cause)
+        cause = self.failures.with_first_failure(self.announced.cause if self.announced else "")
+        measured, reverted = self.updates.annotate_plan(measured, self.next_trial, cause)
         result += self._publish(measured, now) + reverted
 
         self.policy.record_plan()
-        self._pauses.record_plan(plan.generation, now)
+        self.pauses.record_plan(plan.generation, now)
         self._warm_ups.record_plan(plan)
         self._plan_choice.record_plan()
         self._problems.record_plan()
@@ -554,48 +506,22 @@ class HookedJob(Job):
         checks = (
             self._rollbacks.stop_for_faulty,
             self._calibration.calibrate,
-            self._pauses.reconsider,
+            self.pauses.reconsider,
             self._warm_ups.order,
             self._requests.check,
-            self._leave_refused_saves,
+            self._end.leave_refused_saves,
         )
         if self._results.awaits_rerun:
             return checks
         return self._rollbacks.stop_for_request, *checks, self._overruling.restart_for_snapshots
 
-    def _leave_refused_saves(self, now: float) -> list[Effect]:
-        """End a launch whose saves keep being refused, if the plain command can take over."""
-        error = self.saves.why_refused
-        if not error or self.ending is not None:
-            return []
-        corrected = self.errors.why_hooks
-        if why_no_attempt(self, self.committed, self._world_size, corrected, goes_back=True):
-            return []
-        self.policy.suspect_saves()
-        reason = f"{CANNOT_SAVE}{error}; fix that error, or choose another --save"
-        self._end.begin("halted", reason)
-        # As the job is ending already, this starts no ranks for one more save.
-        return self.policy.store() + self._end.halt(reason, now)
-
     def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
         """Queue a request from `everstep rollback`."""
         return self._rollbacks.record_request(request)
 
-    def pays(self, before: float, after: float, now: float) -> bool:
-        """Weigh a gain in throughput against the measured pause and the failure rate."""
-        return self._pauses.pays(before, after, now)
-
-    def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
-        """Leave these workers to the next recovery, unless they are worth a pause."""
-        return self._pauses.postpone_growth(newcomers, now)
-
     def awaits_warm_up(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether these workers are still warming up, and are worth waiting for."""
         return self._warm_ups.are_awaited(newcomers, now)
-
-    def postpone_scaling(self, replicas: int, now: float) -> list[Effect]:
-        """Leave the growth to this size to the next recovery."""
-        return self._pauses.postpone_scaling(replicas, now)
 
     @property
     def may_pause(self) -> bool:
@@ -610,7 +536,7 @@ class HookedJob(Job):
     def _size_problem(self, replicas: int) -> str:
         return self._changes.size_problem(replicas) or super()._size_problem(replicas)
 
-    def _update_problem(self, update: Update) -> str:
+    def update_problem(self, update: Update) -> str:
         return self._changes.update_problem(update)
 
     def recall_updates(self, journaled: Journaled) -> list[Effect]:
@@ -632,7 +558,8 @@ class HookedJob(Job):
             return result + self.policy.store()
         if self.phases.current in ADOPTING:
             result += self._warm_ups.order(now)
-        result += self.policy.release(now, has_trained=self.has_trained and not self.is_announced)
+        if self.has_trained and not self.is_announced:
+            result += self.policy.release(now, has_trained=True)
         result += self._proofs.check(now)
         result += self._overruling.lift_bans()
         self.policy.collect()

@@ -21,15 +21,16 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.base import journal_entries
 from everstep.elastic.controller.base.ending import end
-from everstep.elastic.controller.base.events import Effect
+from everstep.elastic.controller.base.events import Check, Effect, JobReport
 from everstep.elastic.controller.base.phases import OVER
 from everstep.elastic.controller.changes.draining import let_go
+from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.hangs.hung_storage import HungStorage
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.policy.restrictions import Restrictions, situation_of
 from everstep.elastic.controller.recovery.replacements import Replacements
 from everstep.elastic.controller.snapshots.terminations import without_nodes
-from everstep.elastic.controller.state.job import Check, Job, JobInputs, JobReport
+from everstep.elastic.controller.state.job import Job, JobInputs
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.planner import Restart, plan_restart
 from everstep.elastic.planning.restore_points import RestorePoint
@@ -45,12 +46,13 @@ from everstep.elastic.protocol.journal.job import (
 )
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, WaitingForDevicesEntry
+from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.messages import (
     CommandWatched,
-    Failed,
     Quiesce,
     Relaunch,
     ResumeChosen,
+    RollbackRequested,
     ScriptEnded,
     ScriptRaised,
     WorkerStatus,
@@ -70,7 +72,11 @@ class RestartsJob(Job):
 
     def __init__(self, inputs: JobInputs, now: float) -> None:
         super().__init__(inputs, now)
+        self.pauses = Pauses(self)
+        """It sees no step, and so finds every gain worth a restart."""
         self._replacements = Replacements(self)
+        self._short_since: float | None = None
+        """The time at which the next plan began to wait for missing GPUs."""
         self._finished: dict[Member, ScriptEnded] = {}
         self.policy = FailurePolicy(self, inputs.record)
         self._restrictions = Restrictions(self)
@@ -158,9 +164,6 @@ class RestartsJob(Job):
     def _is_silent(self) -> bool:
         return self._silent >= self.placed
 
-    def _record_error(self, failed: Failed) -> None:
-        self.errors.record_failure(failed, self.step_in_flight())
-
     def _record_hang(self, error: Error) -> None:
         self.errors.add(error)
         self._failure = self._failure or f"the command hangs, with {error.text}"
@@ -172,7 +175,7 @@ class RestartsJob(Job):
         starts = {
             it.generation: it.at for it in journaled.of(PlanEntry) if it.generation in self.plans
         }
-        self.planned_at = starts.get(max(self.plans, default=0), now)
+        self.planned_at = starts.get(self.planned, now)
         spans = (later - start for start, later in pairwise(starts.values()))
         self._has_run = max(spans, default=0.0) >= self.limits.flap_window_seconds
         reports = (it for status in statuses for it in (status.script, status.watched) if it)
@@ -221,8 +224,8 @@ class RestartsJob(Job):
         may_be_training = not (is_hung or self.is_announced)
         result = self._hung_storage.check(now, is_tick=is_tick, may_be_training=may_be_training)
         if is_tick and self.phases.current not in OVER:
-            has_trained = now >= self.planned_at + self.limits.flap_window_seconds
-            result += self.policy.release(now, has_trained=has_trained)
+            if now >= self.planned_at + self.limits.flap_window_seconds:
+                result += self.policy.release(now, has_trained=True)
             self.policy.collect()
         return result + self.policy.store()
 
@@ -269,6 +272,7 @@ class RestartsJob(Job):
         if isinstance(plan, NoPlan):
             return self._await_devices(len(situation.workers), now)
         self._replacements = Replacements(self)
+        self._short_since = None
         self._failure = ""
         self._finished = {}
         self._hooks_again = None
@@ -332,7 +336,12 @@ class RestartsJob(Job):
         reason = self.failures.with_first_failure(reason)
         return [HaltEntry(reason=reason), *end(self.phases, "halted", reason)]
 
-    def _update_problem(self, update: Update) -> str:
+    def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
+        """Refuse a request from `everstep rollback`."""
+        reason = "a rollback on request needs everstep's hooks"
+        return [RollbackRefusedEntry(request=request.id, reason=reason)]
+
+    def update_problem(self, update: Update) -> str:
         return "everstep only restarts this command; stop the job, and start the new command"
 
 

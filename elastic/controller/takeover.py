@@ -25,9 +25,15 @@ from msgspec.structs import replace
 
 from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.controller.base.events import Effect, ForgetPlan
-from everstep.elastic.controller.base.journal_entries import drained_entry, with_quiesce_entry
+from everstep.elastic.controller.base.journal_entries import with_quiesce_entry
 from everstep.elastic.controller.base.phases import Transition
+from everstep.elastic.controller.failure_reports import (
+    record_failure,
+    record_losses,
+    record_lost_connection,
+)
 from everstep.elastic.controller.job_kinds import AnyJob
+from everstep.elastic.controller.state.saves_on_demand import SavesOnDemand
 from everstep.elastic.protocol.anomalies import AnomalyKind
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
@@ -36,6 +42,7 @@ from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import TookOverEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PlanEntry, QuiesceEntry, TakenBackEntry
+from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentRecord,
@@ -232,7 +239,7 @@ class TakeOver:
     journaled: Journaled
 
 
-def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
+def take_over(job: AnyJob, saves: SavesOnDemand, event: TakeOver, now: float) -> list[Effect]:
     """Resume control of a job as its new leader, from the store's contents in `event`.
 
     `job` must have been built from the same contents.
@@ -262,10 +269,10 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
         job.failures.record_incident(failed)
         members.remove(failed.member)
     result += _learn_history(job, recorded, event.journaled)
-    result += (job.record_failure(failed) for failed in recorded.failures)
+    result += (record_failure(job, failed) for failed in recorded.failures)
     failures = (failed.failure for failed in recorded.failures)
     result += job.quarantine.take_over(failures, excused, members.is_ready, now)
-    result += (drained_entry(node, life) for node, life in sorted(recorded.dismissed))
+    result += (DrainedEntry(node=node, life=life) for node, life in sorted(recorded.dismissed))
     gone = job.placed - members.alive()
     written_failures = {entry.id for entry in event.journaled.of(FailureEntry)}
     unrecorded = {
@@ -275,7 +282,7 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
         and (member.device.node, member.life) not in recorded.dismissed
     }
     evidence = "its agent was gone when another controller began to lead"
-    result += job.record_losses(unrecorded, evidence, now)
+    result += record_losses(job, unrecorded, evidence, now)
     result += map(ForgetPlan, recorded.outdated)
     result += _missing_plan_entries(job, recorded, event.journaled)
     job.rates.take_over(_interruptions(event.journaled))
@@ -287,9 +294,9 @@ def take_over(job: AnyJob, event: TakeOver, now: float) -> list[Effect]:
         job.saves.record_time_limit(recorded.time_limit)
     for rollback in recorded.rollback_requests:
         result += job.record_rollback_request(rollback)
-    job.on_demand.recall(event.journaled)
+    saves.recall(event.journaled)
     for checkpoint in recorded.checkpoint_requests:
-        result += job.record_checkpoint_request(checkpoint)
+        result += saves.record_request(checkpoint.id)
     if recorded.generation:
         result.append(TookOverEntry(generation=job.generation, step=job.step_in_flight()))
     result += job.scaling.take_over(recorded.scale, job.shape)
@@ -391,9 +398,8 @@ def _continue_adoption(job: AnyJob, recorded: JobSnapshot, now: float) -> list[E
             if job.phases.is_interrupted:
                 return result
         if status.broken:
-            job.record_lost_connection(status.member, now)
             report = ConnectionLost(job.generation, status.member, "it lost a connection")
-            job.errors.record_lost_connection(report, now)
+            record_lost_connection(job, report, now)
     return result + job.complete_if_done(now)
 
 

@@ -49,7 +49,6 @@ from everstep.elastic.controller.base.events import (
     SnapshotsFound,
     Tick,
 )
-from everstep.elastic.controller.base.journal_entries import fault_refused_entry
 from everstep.elastic.controller.base.phases import Phase
 from everstep.elastic.controller.controller import Controller
 from everstep.elastic.leader.background_writes import BackgroundWrites
@@ -60,6 +59,7 @@ from everstep.elastic.leader.save_location import (
     SnapshotFinder,
 )
 from everstep.elastic.protocol.journal.entry import JournalEntry
+from everstep.elastic.protocol.journal.failures import FaultRefusedEntry
 from everstep.elastic.protocol.journal.job import WallClockSetEntry
 from everstep.elastic.protocol.keys import (
     decode,
@@ -246,7 +246,7 @@ class Term:
         if isinstance(event, ForAgents):
             return []
         if is_foreign(event, self._faults):
-            return [fault_refused_entry(event)]
+            return [FaultRefusedEntry(fault=event.fault, component=event.component)]
         if isinstance(event, Reported):
             self._recorder.record(now, event, revision)
         if 0 < revision <= self._begins_at:

@@ -131,7 +131,7 @@ def choose_replicas(
 
     leftovers = Leftovers(regrouping, regrouping.most)
     dropping = _Option(whole, leftovers, (), plan_step(shape, whole))
-    options = list(_options(shape, regrouping, dropping)) if has_guests else []
+    options = list(_options(shape, regrouping)) if has_guests else []
     preferred_first = [*options, dropping] if rules.keeps_every_guest else [dropping, *options]
     best = max(preferred_first, key=lambda option: _worth(shape, option))
     alternatives = [Alternative(Action.SWAP_SPARE, 1.0, lack)]
@@ -189,7 +189,7 @@ def _choose_modules(shape: JobShape, workers: Workers, preferred: Devices) -> La
     return LayoutChoice(_placement(rows), alternatives, guests=(), throughput=throughput)
 
 
-def _options(shape: JobShape, regrouping: Regrouping, dropping: _Option) -> Iterator[_Option]:
+def _options(shape: JobShape, regrouping: Regrouping) -> Iterator[_Option]:
     """Yield the candidate placements that have reduced-TP replicas. Earlier ones win ties."""
     rules = shape.megatron
     together = rules.replicas_together

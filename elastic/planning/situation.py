@@ -132,9 +132,9 @@ class PlannerInput:
         devices = (device for device in self.workers if device.node in nodes)
         return replace(self, leaving=self.leaving.union(devices))
 
-    def without_quarantine(self) -> PlannerInput:
-        """Return a copy of this planner input that allows the use of quarantined GPUs."""
-        return replace(self, quarantined=frozenset())
+    def with_starting(self, starting: Set[DeviceId]) -> PlannerInput:
+        """Return this planner input as it will be once workers are ready on these GPUs."""
+        return replace(self, workers={**self.workers, **{gpu: Member(gpu, 0) for gpu in starting}})
 
     def with_degraded(self) -> PlannerInput:
         """Return a copy of this planner input that allows working GPUs with hardware warnings."""
@@ -161,7 +161,7 @@ class PlannerInput:
         if self.asked:
             yield self.with_asked()
         if self.quarantined:
-            yield self.with_asked().without_quarantine()
+            yield replace(self.with_asked(), quarantined=frozenset())
         if self.suspects:
             yield replace(self, leaving=self.leaving - self.suspects)
         if self.leaving:

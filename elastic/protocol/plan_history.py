@@ -17,6 +17,7 @@ from everstep.elastic.protocol.messages import Adopt, WholePlan
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_delta import PlanChange, changed, difference
 from everstep.elastic.protocol.snapshots import RankSetup
+from everstep.elastic.protocol.topology import Member
 
 KEPT_PLANS = 16
 """The number of plans that remain in the store after old ones are deleted. Deletion starts at twice
@@ -30,6 +31,18 @@ def publication(plans: Mapping[int, Plan], plan: Plan) -> Adopt | PlanChange:
     """
     change = difference(plans[max(plans)], plan) if plans else None
     return Adopt(plan) if change is None else change
+
+
+def dispensable(plans: Mapping[int, Plan], committed: Mapping[Member, int]) -> list[int]:
+    """Return the old plans to delete, given the last step of each worker of the latest one."""
+    if len(plans) < 2 * KEPT_PLANS:
+        return []
+    # The run's files may lack steps until the first and the last rank report a later one
+    # (`elastic.run_files.steps`). Until then, a new leader needs the plans of those steps.
+    plan = plans[max(plans)]
+    ends = (plan.whole_placement[0].member, plan.whole_placement[-1].member)
+    has_reported = min(committed.get(member, -1) for member in ends) > plan.resume_step
+    return list(plans)[:-KEPT_PLANS] if has_reported else []
 
 
 def rank_setup_of(published: Adopt | PlanChange) -> RankSetup:

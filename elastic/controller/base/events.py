@@ -6,11 +6,19 @@ the leader to write to the store, write to the journal, or end the job.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.messages import Order, Reported, Requested, Stop
+from everstep.elastic.protocol.messages import (
+    Order,
+    Reported,
+    Requested,
+    ScriptReport,
+    SnapshotDamaged,
+    SnapshotWritten,
+    Stop,
+)
 from everstep.elastic.protocol.messages.requests import Relaunch, StoppedBy
 from everstep.elastic.protocol.snapshots import HeldSnapshot
 
@@ -139,3 +147,9 @@ class Finish:
 Effect = JournalEntry | Send | ForgetNode | ForgetPlan | FindSnapshots | Finish
 """An action that the controller's state machine asks its event loop to perform. A `JournalEntry` is
 written to the journal."""
+
+Check = Callable[[float], list[Effect]]
+"""A function of the time that acts if something is due."""
+
+JobReport = ScriptReport | SnapshotDamaged | SnapshotWritten | SnapshotsFound
+"""A report that the controller passes to the job without interpreting it."""

@@ -19,10 +19,8 @@ from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     FailureEntry,
     FaultInjectedEntry,
-    FaultRefusedEntry,
     ForkServerLostEntry,
     HangEntry,
-    ProbeEntry,
     WorkerStack,
 )
 from everstep.elastic.protocol.journal.job import ProfileEntry
@@ -34,7 +32,6 @@ from everstep.elastic.protocol.journal.recovery import (
     QuiesceEntry,
     RestoredEntry,
 )
-from everstep.elastic.protocol.journal.requests import DrainedEntry
 from everstep.elastic.protocol.messages import (
     CheckpointRefused,
     ComponentFault,
@@ -43,7 +40,6 @@ from everstep.elastic.protocol.messages import (
     FaultFired,
     ForkServerLost,
     NodeProgress,
-    ProbeChanged,
     Quiesce,
     Quiesced,
 )
@@ -106,13 +102,6 @@ def hang_entry(hang: Hang, step: int) -> JournalEntry:
     )
 
 
-def probe_entry(change: ProbeChanged) -> JournalEntry:
-    """Return the journal entry saying that a hardware probe works, fails, or has no data."""
-    return ProbeEntry(
-        node=change.node, probe=change.probe, state=change.state, reason=change.reason
-    )
-
-
 def describe_first(failure: FailureEvent) -> str:
     """Describe the job's first failure, for the message that explains why the job halted.
 
@@ -144,14 +133,6 @@ def component_fault_entry(fault: ComponentFault) -> JournalEntry:
     return FaultInjectedEntry(
         fault=fault.fault, component=fault.component, step=fault.step, fired_at=fault.at
     )
-
-
-def fault_refused_entry(fault: ComponentFault) -> JournalEntry:
-    """Return the journal entry saying that an unknown injected fault was rejected.
-
-    A fault is unknown if it was not among the job's faults at startup.
-    """
-    return FaultRefusedEntry(fault=fault.fault, component=fault.component)
 
 
 def fork_server_entry(lost: ForkServerLost) -> JournalEntry:
@@ -207,11 +188,6 @@ def quiesce_entry(quiesce: Quiesce, awaited: int) -> JournalEntry:
         awaited=awaited,
         reason=quiesce.reason,
     )
-
-
-def drained_entry(node: int, life: int) -> JournalEntry:
-    """Return the journal entry saying that a drained node's agent may exit."""
-    return DrainedEntry(node=node, life=life)
 
 
 def with_quiesce_entry(entry: PlanEntry, answers: Iterable[Quiesced]) -> list[JournalEntry]:
@@ -331,10 +307,3 @@ def unreadable_entry(refused: CheckpointRefused, seconds: float) -> JournalEntry
         reason=refused.reason,
         seconds=round(seconds, 3),
     )
-
-
-def describe_refusal(refused: CheckpointRefused) -> str:
-    """Return why the workers must stop after one of them could not load a checkpoint."""
-    if refused.is_damaged:
-        return "the checkpoint is damaged, and cannot be loaded"
-    return "the checkpoint could not be read"

@@ -1,8 +1,8 @@
 """Changes of plan that no failure forces, made after the current step. This module is pure.
 
-Such a change drains a node, adds ready workers, mitigates stragglers, or changes the job's size
-(`elastic.controller.state.scaling`). A draining node may leave once no plan needs it. If the job
-cannot spare it, the job saves at once (`Job.save_before_drain`).
+Such a change drains a node, adds ready workers, mitigates stragglers, tries an update, or changes
+the job's size (`elastic.controller.state.scaling`). A draining node may leave once no plan needs
+it. If the job cannot spare it, the job saves at once (`Job.save_before_drain`).
 """
 
 from __future__ import annotations
@@ -10,13 +10,13 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from everstep.elastic.controller.base.events import Effect, Send
-from everstep.elastic.controller.base.journal_entries import drained_entry
+from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.planning.predictions import can_replace, newcomers, without_leaving
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.straggler_mitigation import best_to_exclude
-from everstep.elastic.protocol.journal.requests import DrainWaitsEntry
+from everstep.elastic.protocol.journal.requests import DrainedEntry, DrainWaitsEntry
 from everstep.elastic.protocol.messages import AgentRecord, Leave
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.health.events import DeviceId
@@ -31,8 +31,9 @@ class Draining:
     It remembers which changes it has already considered.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: Job, pauses: Pauses) -> None:
         self._job = job
+        self._pauses = pauses
         self._considered: object = None
         self._drain_considered = 0
         self._mitigated: object = None
@@ -68,7 +69,7 @@ class Draining:
         wanted = newcomers(job.shape, situation, plan)
         if not wanted:
             return waits
-        if postponed := job.postpone_growth(wanted, now):
+        if postponed := self._pauses.postpone_growth(wanted, now):
             return waits + postponed
         if job.awaits_warm_up(wanted, now):
             return waits
@@ -88,8 +89,12 @@ class Draining:
         effects: list[Effect] = []
         if job.may_resize and job.may_pause:
             target = scaling.target(job.shape)
-            if target > size and not scaling.is_requested and not job.pays(size, target, now):
-                effects = job.postpone_scaling(target, now)
+            if (
+                target > size
+                and not scaling.is_requested
+                and not self._pauses.pays(size, target, now)
+            ):
+                effects = self._pauses.postpone_scaling(target, now)
             elif target > size and job.awaits_warm_up(job.members.alive(), now):
                 return []
             elif target != size:
@@ -130,6 +135,23 @@ class Draining:
             )
         return []
 
+    def advance_update(self, now: float) -> list[Effect]:
+        """Have a worker check a requested `everstep update`, and then pause the ranks to try it."""
+        job = self._job
+        updates = job.updates
+        if (request := updates.request) is None:
+            return []
+        if job.ending is not None:
+            return updates.refuse("the job is ending")
+        if updates.checked is None:
+            return updates.begin_check(job.members.alive(), job.placed)
+        if problem := job.update_problem(updates.checked):
+            return updates.refuse(problem)
+        if not job.may_pause:
+            return []
+        updates.record_pause(job.generation + 1)
+        return job.stop_ranks(f"update {request.id} is ready for its trial", now, urgent=False)
+
     def _give_up_draining(self, situation: PlannerInput, plan: Plan, now: float) -> list[Effect]:
         """Reconfigure the job so that it stops using its draining nodes.
 
@@ -155,7 +177,7 @@ class Draining:
         if not draining:
             return []
         # This runs for every event. The nodes change only when a plan is made, runs or commits.
-        known = (max(job.plans, default=0), job.ran, job.has_trained)
+        known = (job.planned, job.ran, job.has_trained)
         if known != self._in_use[0]:
             self._in_use = known, job.nodes_in_use()
         rendezvous = job.plan.rendezvous if job.plan and known[0] != job.ran else None
@@ -169,7 +191,7 @@ class Draining:
 def let_go(job: Job, agent: AgentRecord) -> list[Effect]:
     """Tell a draining agent that it may exit."""
     job.members.dismiss(agent.node, agent.life)
-    return [Send(Leave(agent.node, agent.life)), drained_entry(agent.node, agent.life)]
+    return [Send(Leave(agent.node, agent.life)), DrainedEntry(node=agent.node, life=agent.life)]
 
 
 def placed_nodes(job: Job, devices: Collection[DeviceId]) -> list[int]:

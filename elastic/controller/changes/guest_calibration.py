@@ -12,13 +12,13 @@ restarting the ranks with less work for the guests, and is undone if steps do no
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from statistics import median
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from everstep.elastic.controller.base.events import Effect
+from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.choice import choose_replicas
 from everstep.elastic.planning.costs.step import running_step
@@ -61,9 +61,9 @@ class GuestCalibration:
     The results are stored in each plan, so that they survive a change of leader.
     """
 
-    def __init__(self, job: Job, on_slowdown: Callable[[float], None]) -> None:
+    def __init__(self, job: Job, pauses: Pauses) -> None:
         self._job = job
-        self._set_slowdown = on_slowdown
+        self._pauses = pauses
         self._seconds: deque[float] = deque(maxlen=KEPT_STEPS)
         """The recent step times, scaled to the plan's average step, to compare plans."""
         self._lengths: dict[int, float] = {}
@@ -77,7 +77,7 @@ class GuestCalibration:
         """The reference time of a step with all GPUs, or 0 if it is unknown."""
         if job.plan is not None:
             self._full_seconds = job.plan.megatron.full_step_seconds
-            self._set_slowdown(job.plan.megatron.guest_slowdown)
+            self._job.learn(guest_slowdown=job.plan.megatron.guest_slowdown)
 
     def record(self, report: StepDone) -> None:
         """Record the duration of a training step, excluding evaluation and checkpoint saves."""
@@ -110,7 +110,7 @@ class GuestCalibration:
         if len(plan.placement) == self._job.shape.workers:
             # Guests that are thought too slow never run, and so could never prove that wrong.
             self._uncorrected = None
-            self._set_slowdown(1.0)
+            self._job.learn(guest_slowdown=1.0)
         self._seconds.clear()
         self._newest_step = -1
         self._finding = ""
@@ -167,7 +167,7 @@ class GuestCalibration:
         guests = running_step(self._job.shape, plan).guests
         estimated = max(run.time for run in guests) * self._full_seconds
         measured = seconds * self._length(plan, sum(plan.batch_split))
-        self._set_slowdown(self._slowdown * measured / estimated)
+        self._job.learn(guest_slowdown=self._slowdown * measured / estimated)
         finding = (
             f"a step with guests took {seconds:.3g} s instead of the expected {expected:.3g} s, so "
             f"guests take {self._slowdown:.2f} times their estimated time"
@@ -187,7 +187,7 @@ class GuestCalibration:
         """
         job = self._job
         self._full_seconds = seconds * plan.throughput
-        self._set_slowdown(before.slowdown)
+        self._job.learn(guest_slowdown=before.slowdown)
         finding = (
             f"a step took {before.seconds:.3g} s, and {seconds:.3g} s with less work for guests, "
             "so the last correction of their speed is withdrawn"
@@ -218,7 +218,7 @@ class GuestCalibration:
         is_enough = (choice.throughput - present) * shape.replicas > shape.rules.least_gain
         if not is_enough or saved <= max(0.0, cost) + seconds:
             return []
-        if not job.pays(present, choice.throughput, now):
+        if not self._pauses.pays(present, choice.throughput, now):
             return []
         self._finding = finding
         gain = choice.throughput / present - 1

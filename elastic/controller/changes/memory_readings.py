@@ -6,25 +6,22 @@ each worker's status has its latest reading, so a new leader knows as much as th
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from msgspec.structs import replace
 
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.costs.memory import profile_of
-from everstep.elastic.protocol.gpu_memory import MemoryProfile, MemoryReading
+from everstep.elastic.protocol.gpu_memory import MemoryReading
 from everstep.elastic.protocol.plan import Plan
 
 
 class MemoryReadings:
-    """Calls `on_profile` with each new finding about the memory of `job`."""
+    """The readings of the GPUs of `job`, each of which may change its shape."""
 
-    def __init__(self, job: Job, on_profile: Callable[[MemoryProfile | None], None]) -> None:
+    def __init__(self, job: Job) -> None:
         self._job = job
-        self._on_profile = on_profile
         self._fullest: MemoryReading | None = None
         if job.plan is not None:
-            self._on_profile(job.plan.megatron.memory)
+            job.learn(memory=job.plan.megatron.memory)
 
     def record(self, reading: MemoryReading | None) -> None:
         """Record the reading of a rank in a full replica, if it has one of the latest plan."""
@@ -33,7 +30,7 @@ class MemoryReadings:
             return
         if self._fullest is None or reading.free < self._fullest.free:
             self._fullest = reading
-            self._on_profile(profile_of(job.shape, plan, reading))
+            job.learn(memory=profile_of(job.shape, plan, reading))
 
     def annotate_plan(self, plan: Plan) -> Plan:
         """Return the next `plan` with what is known so far, and start over with its readings."""

@@ -5,6 +5,7 @@ Each of them restarts the ranks, which the job could also do without.
 
 from __future__ import annotations
 
+from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
@@ -59,6 +60,16 @@ class PlannedChanges:
             if 0 < replicas <= ban.replicas or ban.feature == Subject.FEWER_REPLICAS:
                 return ban.reason
         return self._checks.why_not(RecoveryKind.FEWER_REPLICAS)
+
+    def leave_wrong_size(self) -> list[Effect]:
+        """Return to the script's own size, if one that the job has scaled to fails a later step."""
+        job = self._job
+        why = self._checks.why_not(RecoveryKind.FEWER_REPLICAS)
+        size = job.shape.scaling.first if job.shape.scaling else job.shape.replicas
+        is_wrong = why and self._checks.has_stopped and job.has_trained
+        if not is_wrong or size == job.shape.replicas or job.ending is not None:
+            return []
+        return job.return_to_size(size, why)
 
     def update_problem(self, update: Update) -> str:
         """Return why the job cannot try this `everstep update` now, or ""."""

@@ -24,6 +24,7 @@ from typing import Final
 
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.policy.policy import FailurePolicy
+from everstep.elastic.controller.policy.restrictions import can_spare
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Error, ErrorKind
@@ -123,7 +124,7 @@ class HungStorage:
         if has_tried and not self._job.has_trained:
             return False
         gpus = {device for device in self._job.members.devices if device.node in nodes}
-        return self._policy.can_spare(gpus)
+        return can_spare(self._job, self._job.situation(), gpus)
 
     def _replace(self, nodes: Sequence[int], now: float) -> list[Effect]:
         job = self._job

@@ -189,7 +189,7 @@ class FailureEvidence:
 
     # Reports.
 
-    def record_failure(self, failed: Failed, step: int) -> None:
+    def record_failure(self, failed: Failed) -> None:
         """Record the failure of a worker that the plan needs."""
         failure = failed.failure
         kind = kind_of(failed)
@@ -230,7 +230,7 @@ class FailureEvidence:
         """Record a rank's exception. The journal gets each error once, with its traceback."""
         job = self._job
         member = raised.member
-        if raised.generation == max(job.plans, default=0):
+        if raised.generation == job.planned:
             cause = raised.cause or cause_in(raised.error)
             kind = outage_in(cause, has_run=has_run) or ErrorKind.EXCEPTION
             # A command without hooks also exits with an error of its own when a peer dies.

@@ -6,7 +6,7 @@ neither forgets a failure nor counts it twice, and continues a pause where the l
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any
 
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from everstep.elastic.controller.base.errors import OF_SOFTWARE, mentions
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.policy import network
+from everstep.elastic.controller.policy.case import is_cleared
 from everstep.elastic.controller.policy.evidence import FailureEvidence
 from everstep.elastic.controller.policy.history import (
     LOSSES,
@@ -25,8 +26,8 @@ from everstep.elastic.controller.policy.history import (
 )
 from everstep.elastic.controller.policy.pair_tests import PairTests
 from everstep.elastic.controller.policy.plain_command import why_no_attempt
-from everstep.elastic.controller.policy.restrictions import can_spare, throughput_without
-from everstep.elastic.controller.policy.table import decide, is_cleared
+from everstep.elastic.controller.policy.restrictions import throughput_without
+from everstep.elastic.controller.policy.table import decide
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.controller.workers.bans import DAY, banned_gpus, timed
 from everstep.elastic.planning.restore_points import RestorePoint
@@ -72,16 +73,12 @@ class FailurePolicy:
         self._journaled: tuple[Ban, ...] | None = None if record.has_banned else ()
         self._test: PairTests | None = None
         self.evidence = FailureEvidence(job, lambda: self.record.attempts)
-        if record.generation == self._generation and record.error is not None:
+        if record.generation == self._job.planned and record.error is not None:
             self.evidence.add(record.error)
 
     @property
-    def _generation(self) -> int:
-        return max(self._job.plans, default=0)
-
-    @property
     def _previous(self) -> int:
-        return max(self._job.plans.keys() - {self._generation}, default=0)
+        return max(self._job.plans.keys() - {self._job.planned}, default=0)
 
     def _change(self, **fields: Any) -> None:
         self.record = replace(self.record, **fields)
@@ -91,7 +88,7 @@ class FailurePolicy:
         self._change(bans=self._bans.active, expired=self._bans.expired)
         first = self.evidence.first
         if first is not None and first is not self.record.error and self.decision is None:
-            self._change(generation=self._generation, error=first, decision=None)
+            self._change(generation=self._job.planned, error=first, decision=None)
         if self._bans.active and not self.record.has_banned:
             self._change(has_banned=True)
         effects: list[Effect] = []
@@ -108,7 +105,7 @@ class FailurePolicy:
     @property
     def decision(self) -> Decision | None:
         """The response to the end of the latest plan, once that has been judged."""
-        return self.record.decision if self.record.generation == self._generation else None
+        return self.record.decision if self.record.generation == self._job.planned else None
 
     def why_new_processes(self) -> str:
         """Return why the latest plan's error rules out a recovery in place, or ""."""
@@ -130,7 +127,7 @@ class FailurePolicy:
         """Return the attempts up to the latest plan, or None if that has had no error."""
         if (error := self.evidence.error()) is None:
             return None
-        earlier = [it for it in self.record.attempts if it.generation < self._generation]
+        earlier = [it for it in self.record.attempts if it.generation < self._job.planned]
         latest = self._attempt(error, self._job.commits.newest)
         return History([*earlier, latest], self._circumstances())
 
@@ -323,10 +320,6 @@ class FailurePolicy:
         has_loaded = is_by_flags and rules.first_step and self._job.saves.is_on
         return RestorePoint(rules.first_step - 1) if has_loaded else None
 
-    def can_spare(self, devices: Set[DeviceId]) -> bool:
-        """Return whether the job can train without these GPUs."""
-        return can_spare(self._job, self._job.situation(), devices)
-
     def record_plan(self) -> None:
         """Begin a new attempt, which uses up one recovery of each ban that counts them."""
         self.evidence.begin()
@@ -346,7 +339,7 @@ class FailurePolicy:
             self._test = None
         elif self._test is None and self._needs_test():
             seconds = job.limits.quiesce_timeout_seconds
-            self._test = PairTests(job.members, self._generation, seconds, now)
+            self._test = PairTests(job.members, self._job.planned, seconds, now)
         return self._test.advance(now) if self._test else []
 
     def _needs_test(self) -> bool:
@@ -403,14 +396,14 @@ class FailurePolicy:
                 reason=f"node{node} failed the network test with two partners: {error}",
                 remedy="have its adapters, cables and switch ports checked",
                 devices=tuple(str(gpu) for gpu in sorted(job.members.devices) if gpu.node == node),
-                generation=self._generation,
+                generation=self._job.planned,
             )
             self._bans.add(timed(ban, known, job.limits.flap_window_seconds, now))
 
     def _note_newcomers(self) -> None:
         plans = self._job.plans
-        before = plans.get(self._previous, plans[self._generation])
-        nodes = network.nodes_of(plans[self._generation]) - network.nodes_of(before)
+        before = plans.get(self._previous, plans[self._job.planned])
+        nodes = network.nodes_of(plans[self._job.planned]) - network.nodes_of(before)
         self._change(
             network=network.with_newcomers(self.record.network, nodes, self._job.planned_at)
         )
@@ -452,7 +445,7 @@ class FailurePolicy:
             reason=error.text,
             remedy="check the mounts there",
             devices=tuple(map(str, error.devices)),
-            generation=self._generation,
+            generation=self._job.planned,
         )
         seconds = self._job.limits.flap_window_seconds
         self._bans.add(timed(ban, self._bans.expired, seconds, error.at))

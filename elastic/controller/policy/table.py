@@ -5,20 +5,19 @@ The first row of `TABLE` that applies decides. docs/decisions.md prints it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence, Set
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from everstep.elastic.controller.base.errors import CANNOT_SAVE, REMEDIES, mentions
+from everstep.elastic.controller.policy.case import Case, suspected_gpus, ways_around_bug
 from everstep.elastic.controller.policy.history import (
     LOSSES,
     MEMORY_STEPS,
     OF_KEPT_PROCESSES,
     OUTAGES,
     Circumstances,
-    History,
 )
 from everstep.elastic.controller.policy.network import (
     affordable_loss,
@@ -31,8 +30,7 @@ from everstep.elastic.controller.workers.bans import DAY, GROWTH, Bans, banned_g
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.attempts import Attempt, Decision, Error, ErrorKind, Response
 from everstep.elastic.protocol.bans import REPORT_BUG, STANDBY_CONTEXTS, Ban, Source, Subject
-from everstep.health.error_causes import OF_CONNECTING, OF_PEER_MEMORY, peer_in
-from everstep.health.events import DeviceId
+from everstep.health.error_causes import OF_CONNECTING, peer_in
 from everstep.health.formatting import counted, duration
 
 MAX_RECOVERIES: Final = 64
@@ -41,69 +39,9 @@ LONGEST_PAUSE_SECONDS = 60.0
 SIZE_ATTEMPTS = 2
 SAVE_ATTEMPTS = 3
 LOAD_ATTEMPTS: Final = 3
-PEER_ACCESS_ATTEMPTS: Final = 3
 TRIAL_GAPS: Final = 4
 """The length of a trial without some nodes, as a multiple of the time between the failures."""
-FRESH_LOOK: Final = 4
-"""While a job waits, every so many attempts it looks for a suspect in the last ones alone. A file
-server that comes back may leave one node with a stale mount."""
 _LEVELS: Final = (Subject.REDUCED_TP, Subject.FEWER_REPLICAS, Subject.SNAPSHOTS)
-
-
-@dataclass(frozen=True)
-class Case(History):
-    """All that a row looks at."""
-
-    bans: Bans
-    now: float
-
-    @property
-    def takes_fresh_look(self) -> bool:
-        """Whether the older attempts of a long series are disregarded this time."""
-        is_waiting = self.awaits_end_of_outage or self.has_restarts_left
-        return is_waiting and bool(self.series) and len(self.series) % FRESH_LOOK == 0
-
-    @property
-    def is_explained(self) -> bool:
-        """Whether the pair test has found the cause of the latest error."""
-        return self.may_be_network and (self.job.is_network_down or bool(self.job.bad_nodes))
-
-    @property
-    def is_bad_peer_access(self) -> bool:
-        """Whether the ranks connect each time, only to get CUDA's error 226 in the same step."""
-        last = self.in_same_step[-PEER_ACCESS_ATTEMPTS:]
-        count = sum(bool(OF_PEER_MEMORY.search(attempt.error.text)) for attempt in last)
-        return count == PEER_ACCESS_ATTEMPTS and not self.is_explained
-
-    @property
-    def awaits_end_of_outage(self) -> bool:
-        """Whether waiting may still cure the errors."""
-        return super().awaits_end_of_outage and not self.is_bad_peer_access
-
-    @property
-    def suspects_hooks(self) -> bool:
-        """Whether everstep's part in the ranks may cause the error, whatever its frames say."""
-        error = self.latest.error
-        if not self.job.sees_steps or error.is_in_read or self.is_explained:
-            return False
-        if any(it.error.kind is ErrorKind.STORAGE for it in self.stuck):
-            return False
-        if self.fails_in_save:
-            return True
-        if self.job.is_at_start_of_launch:
-            return error.kind not in (*LOSSES, ErrorKind.RESULT)
-        return error.kind is ErrorKind.CRASH
-
-    def new_ban(self, subject: Subject, reason: str, devices: Sequence[DeviceId] = ()) -> Ban:
-        """Return a ban that lasts longer the more often its subject has been banned."""
-        ban = Ban(
-            subject=subject,
-            source=Source.FAILURES,
-            reason=reason,
-            devices=tuple(map(str, devices)),
-            generation=self.latest.generation,
-        )
-        return timed(ban, self.bans.expired, self.job.limits.flap_window_seconds, self.now)
 
 
 def decide(attempts: Sequence[Attempt], bans: Bans, now: float, job: Circumstances) -> Decision:
@@ -115,24 +53,6 @@ def decide(attempts: Sequence[Attempt], bans: Bans, now: float, job: Circumstanc
         # Once is enough for a series, whose later attempts add only a few steps.
         return replace(decision, save_step=(case.series or case.stuck)[0].committed)
     return decision
-
-
-def is_cleared(ban: Ban, history: History) -> bool:
-    """Return whether the error that led to a ban has come back without the ban's subject."""
-    latest = history.latest
-    alike = history.alike
-    if ban.source is not Source.FAILURES or len(alike) < 2 or latest.only_saved:
-        return False
-    match ban.subject:
-        case Subject.IN_PLACE:
-            return alike[0].generation < ban.generation < latest.generation
-        case Subject.SMALL_LAYOUTS | Subject.FEWER_REPLICAS if latest.missing_gpus:
-            return False
-        case Subject.REDUCED_TP | Subject.MICROBATCH_GROUP if latest.error.kind is ErrorKind.MEMORY:
-            return False
-        case _:
-            is_elsewhere = set(ban.devices).isdisjoint(map(str, latest.error.devices))
-            return is_elsewhere and any(it.generation == ban.generation for it in alike)
 
 
 # The rows. Each returns None if it does not apply.
@@ -223,7 +143,7 @@ def _avoid_bug(case: Case) -> Decision | None:
     if not latest.error.is_bug:
         return None
     banned = {ban.feature for ban in case.bans.active}
-    feature = next((it for it in _ways_around_bug(case) if it and it not in banned), "")
+    feature = next((it for it in ways_around_bug(case) if it and it not in banned), "")
     is_again = job.bug_after is not None and latest.committed <= job.bug_after + MEMORY_STEPS
     if not (is_again or job.is_at_start_of_run or feature == STANDBY_CONTEXTS):
         # A rare race is not worth a feature.
@@ -241,22 +161,6 @@ def _avoid_bug(case: Case) -> Decision | None:
         feature=feature,
     )
     return _banning(ban)
-
-
-def _ways_around_bug(case: Case) -> Iterator[str | None]:
-    """Yield the features without which the latest bug may not occur, the cheapest first."""
-    latest = case.latest
-    feature = latest.error.bug_in
-    is_in_recovery = case.job.loads_snapshot and latest.step <= (latest.first_step or 0)
-    may_be_layout = feature == Subject.SNAPSHOTS and is_in_recovery
-    if not may_be_layout:
-        yield feature
-    if latest.had_guests:
-        yield Subject.REDUCED_TP.value
-    if latest.missing_gpus:
-        yield Subject.FEWER_REPLICAS.value
-    if may_be_layout:
-        yield feature
 
 
 def _leave_bad_nodes(case: Case) -> Decision | None:
@@ -343,7 +247,7 @@ def _ban_layout(case: Case) -> Decision | None:
     if error.kind is ErrorKind.MEMORY:
         reason = f"it ran out of memory on {gpus} ({error.text})"
         remedy = REMEDIES[error.kind]
-    elif case.is_hopeless and not (has_worked or error.kind in OUTAGES or _suspects(case)):
+    elif case.is_hopeless and not (has_worked or error.kind in OUTAGES or suspected_gpus(case)):
         reason = f"on {gpus}, {case.describe(case.alike)}"
         remedy = "fix that error, or add spares"
     else:
@@ -358,7 +262,7 @@ def _ban_layout(case: Case) -> Decision | None:
 def _ban_gpus(case: Case) -> Decision | None:
     # A GPU that keeps hanging stays a suspect in an outage, which the test may only seem to show.
     is_excused = case.is_explained and case.latest.error.kind is ErrorKind.CONNECTION
-    suspects = [] if is_excused else _suspects(case)
+    suspects = [] if is_excused else suspected_gpus(case)
     if not suspects:
         return None
     ban = case.new_ban(Subject.GPUS, case.describe(case.series or case.alike), suspects)
@@ -682,36 +586,3 @@ def _pausing(case: Case, outlook: str) -> Decision:
     seconds = min(seconds, case.job.patience_seconds / 10)
     reason = f"{case.describe(case.counted)}; {outlook}"
     return Decision(Response.PAUSE, reason, retry_at=case.now + seconds)
-
-
-def _suspects(case: Case) -> list[DeviceId]:
-    """Return the fewest GPUs that may have caused the errors, and that the job can try without."""
-    banned = {name for ban in case.bans.active if ban.generation for name in ban.devices}
-    for devices in _explanations(case):
-        is_new = not banned.issuperset(map(str, devices))
-        # An error on most nodes would follow the job onto the rest.
-        nodes = {device.node for device in devices}
-        are_few = len(nodes) == 1 or 2 * len(devices) <= len(case.job.devices)
-        if is_new and are_few and case.job.throughput_without(devices):
-            return sorted(devices)
-    return []
-
-
-def _explanations(case: Case) -> Iterator[frozenset[DeviceId]]:
-    """Yield the sets of GPUs that would explain the errors, the most likely first."""
-    if not case.series:
-        names = set(map(str, case.latest.error.devices)) if case.alike else set()
-        for ban in case.bans.expired:
-            if names and ban.source is Source.FAILURES and names.issubset(ban.devices):
-                yield frozenset(it for it in case.job.devices if str(it) in ban.devices)
-        return
-    if any(it.error.same_crashes > max(1, len(case.job.devices) / 2) for it in case.series):
-        # In the other attempts, the first rank to crash has only ended the rest sooner.
-        return
-    had_it = [frozenset(attempt.error.devices) for attempt in case.series]
-    nodes = [{device.node for device in devices} for devices in had_it]
-    if case.latest.error.kind is not ErrorKind.STORAGE:
-        yield frozenset.intersection(*had_it)
-    yield case.job.gpus_of(set.intersection(*nodes))
-    if case.takes_fresh_look:
-        yield case.job.gpus_of(set.union(*nodes[1 - FRESH_LOOK :]))

@@ -13,22 +13,22 @@ known fault of torch or NCCL, has not failed.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
 from everstep.elastic.controller.changes.pauses import Pauses
 from everstep.elastic.controller.policy.policy import FailurePolicy
+from everstep.elastic.controller.results.wrong_results import WrongResults
+from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
+from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.payoff import RECENT_PAUSES
 from everstep.elastic.planning.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.attempts import Error, ErrorKind
 from everstep.elastic.protocol.bans import Subject
-from everstep.elastic.protocol.messages import (
-    Origin,
-    Quiesce,
-)
+from everstep.elastic.protocol.messages import Origin, Quiesce
 from everstep.elastic.protocol.plan import NoPlan, Plan
 from everstep.elastic.protocol.topology import Member
 
@@ -37,18 +37,22 @@ STAGE_STARTS = 3
 
 
 class InPlace:
-    """The recoveries in place of `job`. `obstacle` returns the job's own reason against one."""
+    """The recoveries in place of `job`."""
 
     def __init__(
         self,
         job: Job,
         policy: FailurePolicy,
         pauses: Pauses,
-        obstacle: Callable[[], str],
+        states: States,
+        checks: RecoveryChecks,
+        results: WrongResults,
     ) -> None:
         self._job = job
         self._pauses = pauses
-        self._obstacle = obstacle
+        self._states = states
+        self._checks = checks
+        self._results = results
         self._policy = policy
         self._why_killed = ""
 
@@ -79,7 +83,20 @@ class InPlace:
             return why
         if job.announced is not None and not job.announced.in_place:
             return self._why_killed or "an earlier leader had the ranks killed"
-        return self._obstacle()
+        return self._obstacle(plan)
+
+    def _obstacle(self, plan: Plan) -> str:
+        """Return what in the job's present state rules out a recovery in place, or ""."""
+        job = self._job
+        if job.ending is not None:
+            return "the job is ending"
+        if job.next_trial or job.updates.is_on_trial(plan.generation):
+            return "an update changes the command"
+        if why := self._results.why_new_processes:
+            return why
+        if self._states.why_no_snapshots:
+            return "the job takes no snapshots"
+        return self._checks.why_new_processes
 
     def add_to_order(self, quiesce: Quiesce, why_not: str = "") -> Quiesce:
         """Let the ranks that `quiesce` stops keep their processes, if they may."""
@@ -130,7 +147,7 @@ class InPlace:
         origins = map(self._job.quiescence.resting.get, plan.members)
         return plan.is_in_place and Origin.WARM_SPARE in origins
 
-    def add_to_plan(self, plan: Plan, now: float) -> Plan:
+    def add_to_plan(self, plan: Plan) -> Plan:
         """Let `plan` use the resting processes, if it may and has any, and set their deadline."""
         job = self._job
         megatron_part = plan.megatron

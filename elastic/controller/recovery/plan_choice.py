@@ -13,16 +13,18 @@ import dataclasses
 from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.recovery.in_place import InPlace
-from everstep.elastic.controller.recovery.repeated_steps import RepeatedSteps
 from everstep.elastic.controller.recovery.replacements import Replacements
 from everstep.elastic.controller.recovery.retries import Retries
 from everstep.elastic.controller.recovery.shortage import Shortage
 from everstep.elastic.controller.recovery.training_on import TrainingOn
 from everstep.elastic.controller.results.rollbacks import Rollbacks
+from everstep.elastic.controller.results.wrong_results import WrongResults
 from everstep.elastic.controller.shutdown.shutdown import Shutdown
+from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.snapshots.terminations import Terminations
 from everstep.elastic.controller.state.job import Job
+from everstep.elastic.planning.planner import plan_restart
 from everstep.elastic.planning.restore_points import RestorePoint
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.plan import NoPlan, Plan
@@ -40,7 +42,8 @@ class PlanChoice:
         terminations: Terminations,
         in_place: InPlace,
         training_on: TrainingOn,
-        repeats: RepeatedSteps,
+        checks: RecoveryChecks,
+        results: WrongResults,
         end: Shutdown,
     ) -> None:
         self._job = job
@@ -50,7 +53,8 @@ class PlanChoice:
         self._terminations = terminations
         self._in_place = in_place
         self._training_on = training_on
-        self._repeats = repeats
+        self._checks = checks
+        self._results = results
         self._end = end
         self._retries = Retries(job, policy, states)
         self._replacements = Replacements(job)
@@ -61,11 +65,10 @@ class PlanChoice:
         self._replacements = Replacements(self._job)
         self._shortage.record_plan()
 
-    def choose(self, newest: RestorePoint, now: float, *, is_trial: bool) -> Plan | list[Effect]:
+    def choose(self, newest: RestorePoint, now: float) -> Plan | list[Effect]:
         """Return the plan to publish, or else the effects of waiting or of ending the job.
 
-        The plan loads `newest`, unless that does not load or a step must be repeated. `is_trial`
-        says whether it tries an update.
+        The plan loads `newest`, unless that does not load or a step must be repeated.
         """
         effects = self._before_ranks(newest, now)
         if effects is not None:
@@ -76,7 +79,7 @@ class PlanChoice:
         situation = self._situation(state, newest)
         warm = self._training_on.consider(situation, restart, now)
         if warm is not None and warm.lost.trains_on:
-            fewer = self._complete(warm.plan, warm.situation, state, newest, now, is_trial=is_trial)
+            fewer = self._complete(warm.plan, warm.situation, state, newest)
             return warm.annotate_plan(fewer)
         chosen_from, plan = self._in_place.warmest(situation, restart)
         written: list[Effect] = []
@@ -90,24 +93,34 @@ class PlanChoice:
             return written + self._without_layout(state, plan.reason, now)
         if self._would_spoil_resume(plan, state):
             return self._end.finish(state)
-        plan = self._complete(plan, chosen_from, state, newest, now, is_trial=is_trial)
+        plan = self._complete(plan, chosen_from, state, newest)
         return plan if warm is None else warm.annotate_plan(plan)
 
     def _complete(
-        self,
-        plan: Plan,
-        chosen_from: PlannerInput,
-        state: RestorePoint,
-        newest: RestorePoint,
-        now: float,
-        *,
-        is_trial: bool,
+        self, plan: Plan, chosen_from: PlannerInput, state: RestorePoint, newest: RestorePoint
     ) -> Plan:
-        """Add to the chosen layout which processes it keeps, and how it is checked."""
+        """Add to the chosen layout which processes it keeps, and how it is checked.
+
+        A new kind of recovery begins at an earlier state, to repeat a known step.
+        """
+        job = self._job
+        states = self._states
         if state.step < newest.step:
             self._rollbacks.move_aside(newest.step)
-        plan = self._in_place.add_to_plan(plan, now)
-        return self._repeats.add_to_plan(plan, state, chosen_from, now, is_trial=is_trial)
+        plan = self._in_place.add_to_plan(plan)
+        self._checks.follow_command(job.updates.applied)
+        is_trial = job.next_trial is not None
+        if job.ending or is_trial or states.rollback or self._results.awaits_rerun:
+            check = self._checks.without_repeat(plan, is_trial=is_trial)
+            loaded = state
+        else:
+            has_warm_spare = self._in_place.has_warm_spare(plan)
+            check, loaded = states.to_check(plan, state, has_warm_spare=has_warm_spare)
+        if loaded != state:
+            earlier = plan_restart(job.shape, chosen_from, states.restart_from(loaded))
+            assert isinstance(earlier, Plan), "the layout does not depend on the state"
+            plan = self._in_place.add_to_plan(earlier)
+        return self._checks.annotate_plan(plan, check)
 
     def _before_ranks(self, state: RestorePoint, now: float) -> list[Effect] | None:
         """Do what must precede new ranks, or replaces them. Returns None once they may start."""
@@ -146,9 +159,7 @@ class PlanChoice:
             return self._end.by_writing(state, reason, now)
         if job.plans:
             return self._shortage.wait(state, reason, now)
-        if job.may_get_workers(now):
-            return []
-        return self._end.halt(reason, now)
+        return [] if self._shortage.delays_start(now) else self._end.halt(reason, now)
 
     def _would_spoil_resume(self, plan: Plan, state: RestorePoint) -> bool:
         """Return whether the rest of a terminated job would turn its snapshot into a checkpoint.

@@ -8,7 +8,7 @@ the next plan clears it.
 from __future__ import annotations
 
 from everstep.elastic.controller.base.events import Effect
-from everstep.elastic.controller.base.journal_entries import describe_refusal, unreadable_entry
+from everstep.elastic.controller.base.journal_entries import unreadable_entry
 from everstep.elastic.controller.policy.evidence import outage_in
 from everstep.elastic.controller.policy.policy import FailurePolicy
 from everstep.elastic.controller.results.wrong_results import WrongResults
@@ -56,9 +56,6 @@ class Problems:
         """Start over, because a new plan was published."""
         self._restart_for = None
 
-    def _is_current(self, generation: int) -> bool:
-        return generation == max(self._job.plans, default=0)
-
     @property
     def _has_guests(self) -> bool:
         return self._job.plan is not None and bool(self._job.plan.guests)
@@ -74,7 +71,7 @@ class Problems:
         if updates.is_on_trial(raised.generation):
             self._fail_trial(f"{device} raised {raised.error}", raised.traceback)
             return []
-        if self._is_current(raised.generation):
+        if raised.generation == self._job.planned:
             verb = " raised" if raised.bug_in is None else ":"
             self._restart(f"{device}{verb} {raised.error}")
         has_run = self._states.committed >= self._states.first_step
@@ -126,7 +123,7 @@ class Problems:
         if updates.is_on_trial(refused.generation) and self._has_guests:
             self._fail_trial(f"guests cannot run: {refused.reason}")
             return []
-        if not self._is_current(refused.generation):
+        if refused.generation != self._job.planned:
             return []
         kind = outage_in(refused.cause, has_run=False)
         if kind and self._has_guests:
@@ -170,7 +167,7 @@ class Problems:
             return []
         result += self._results.record_blame(anomaly)
         is_redone_in_place = anomaly.remedy is Remedy.REDO and not anomaly.needs_controller
-        if is_redone_in_place or not self._is_current(anomaly.generation):
+        if is_redone_in_place or anomaly.generation != self._job.planned:
             return result
         if anomaly.remedy in (Remedy.REDO, Remedy.SKIP, Remedy.ROLLBACK, Remedy.HALT):
             # Without snapshots, errors in ever other steps could keep the job from advancing.
@@ -182,7 +179,8 @@ class Problems:
     def record_refused_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
         """Stop the ranks, because one of them cannot load the plan's checkpoint."""
         job = self._job
-        cause = describe_refusal(refused)
+        what = "is damaged, and cannot be loaded" if refused.is_damaged else "could not be read"
+        cause = f"the checkpoint {what}"
         member = refused.member
         kind = ErrorKind.HANDLED if refused.is_damaged else ErrorKind.STORAGE
         error = Error(kind, f"{cause}: {refused.reason}", now, member, (member.device,))

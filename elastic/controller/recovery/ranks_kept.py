@@ -6,15 +6,8 @@ from collections import Counter
 
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.explain import few
-from everstep.elastic.protocol.journal.recovery import (
-    RanksKeptEntry,
-)
-from everstep.elastic.protocol.messages import (
-    Origin,
-    PhaseDone,
-    RankStarted,
-    StepDone,
-)
+from everstep.elastic.protocol.journal.recovery import RanksKeptEntry
+from everstep.elastic.protocol.messages import Origin, PhaseDone, RankStarted, StepDone
 from everstep.elastic.protocol.plan import Plan
 
 MAX_REASONS = 4

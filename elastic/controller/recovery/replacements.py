@@ -7,8 +7,7 @@ another node. A warm spare on another node is better than that, so the job takes
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.state.job import Job
@@ -17,8 +16,6 @@ from everstep.elastic.planning.planner import Restart, is_better, plan_restart
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.journal.recovery import ReplacementAwaitedEntry
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.topology import Member
-from everstep.health.events import DeviceId
 from everstep.ntp.layout.coordinate import Coordinate
 
 
@@ -45,10 +42,10 @@ class Replacements:
         process.
         """
         job = self._job
-        starting = job.members.starting() if job.plans else ()
+        starting = job.members.starting() if job.plans else set()
         seconds = 0.0
         if starting:
-            hoped = plan_restart(job.shape, with_starting(situation, starting), restart)
+            hoped = plan_restart(job.shape, situation.with_starting(starting), restart)
             seconds = self._worth_waiting(plan, hoped, is_warm)
         if not seconds:
             self._since = None
@@ -82,12 +79,6 @@ class Replacements:
         # A rank that stays on its node finds its snapshot shard there, and keeps its fast links.
         nodes = {place: member.device.node for place, member in job.plans[max(job.plans)].placement}
         return briefly if _moved(nodes, hoped) < _moved(nodes, plan) else 0.0
-
-
-def with_starting(situation: PlannerInput, starting: Iterable[DeviceId]) -> PlannerInput:
-    """Return `situation` as it will be once the workers on the `starting` GPUs are ready."""
-    workers = {**situation.workers, **{device: Member(device, 0) for device in starting}}
-    return dataclasses.replace(situation, workers=workers)
 
 
 def _moved(nodes: Mapping[Coordinate, int], plan: Plan) -> int:

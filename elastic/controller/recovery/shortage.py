@@ -18,7 +18,7 @@ from everstep.health.formatting import duration
 
 
 class Shortage:
-    """The wait for GPUs, after `job` has lost too many."""
+    """The wait for GPUs, while `job` has too few."""
 
     def __init__(
         self,
@@ -36,6 +36,20 @@ class Shortage:
     def record_plan(self) -> None:
         """End the wait, because a plan was possible."""
         self._since = None
+
+    def delays_start(self, now: float) -> bool:
+        """Return whether a job with too few workers for its first plan should wait for more.
+
+        Right after a worker fails, its node may not yet have reported whether it is starting a
+        replacement. The job waits up to health.corroboration_seconds for that report.
+        """
+        job = self._job
+        if not job.saves.is_on or job.members.complete:
+            return False
+        if self._since is None:
+            self._since = now
+        waits = job.return_seconds if job.members.may_grow else job.limits.corroboration_seconds
+        return now < self._since + waits
 
     def wait(self, state: RestorePoint, reason: str, now: float) -> list[Effect]:
         """Write the snapshot to disk and wait for more GPUs, because too few are left to train."""

@@ -14,7 +14,6 @@ from everstep.elastic.controller.shutdown.shutdown import Shutdown
 from everstep.elastic.controller.snapshots.snapshot_search import SnapshotSearch
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
-from everstep.elastic.controller.state.saves import Saves
 from everstep.elastic.planning.restore_points import RestorePoint
 from everstep.elastic.protocol.plan import NoPlan
 
@@ -25,7 +24,6 @@ class StateChoice:
     def __init__(
         self,
         job: Job,
-        saves: Saves,
         states: States,
         search: SnapshotSearch,
         rollbacks: Rollbacks,
@@ -33,7 +31,6 @@ class StateChoice:
         end: Shutdown,
     ) -> None:
         self._job = job
-        self._saves = saves
         self._states = states
         self._search = search
         self._rollbacks = rollbacks
@@ -41,19 +38,18 @@ class StateChoice:
         self._end = end
 
     def choose(
-        self, now: float, *, is_trial: bool, has_failed_load: bool
+        self, now: float, *, has_failed_load: bool
     ) -> tuple[list[Effect], RestorePoint | None]:
         """Return the effects of the choice, and the state, which is None if the job waits or ends.
 
-        `is_trial` says whether the next plan tries an update, and `has_failed_load` whether the
-        last one failed while it loaded a snapshot.
+        `has_failed_load` says whether the last plan failed while it loaded a snapshot.
         """
-        result = self._saves.finalize_last() + self._check_writes(now)
+        result = self._job.saves.finalize_last() + self._check_writes(now)
         if self._states.writes.is_under_way:
             # New ranks could reuse the memory that is being written.
             return result, None
 
-        if not (self._results.awaits_rerun or is_trial):
+        if not (self._results.awaits_rerun or self._job.next_trial):
             self._rollbacks.take_request()
         self._rollbacks.aim()
         waits = self._search.wait(now, has_failed_load=has_failed_load)
@@ -66,7 +62,7 @@ class StateChoice:
             if self._rollbacks.is_under_way:
                 # With other weights, a rerun's result would say nothing about its suspects.
                 self._results.give_up_rerun()
-            effects, chosen = self.choose(now, is_trial=is_trial, has_failed_load=has_failed_load)
+            effects, chosen = self.choose(now, has_failed_load=has_failed_load)
             return result + decided + effects, chosen
 
         state = self._states.to_load()
@@ -83,7 +79,7 @@ class StateChoice:
         return self._states.writes.check(holding, now)
 
     def _halt_without_storage(self) -> list[Effect]:
-        self._end.begin("halted", self._saves.location_fails)
+        self._end.begin("halted", self._job.saves.location_fails)
         # Absent nodes may yet return with the last committed step, unless it is to be undone.
         return self._end.finish(None, saves_snapshots=not self._states.rollback)
 

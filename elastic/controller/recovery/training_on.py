@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from everstep.elastic.controller.recovery.in_place import InPlace
-from everstep.elastic.controller.recovery.replacements import with_starting
 from everstep.elastic.controller.recovery.warm_ups import WarmUps
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.state.job import Job
@@ -64,7 +63,7 @@ class TrainingOn:
         resting = self._in_place.resting()
         if before is None or not resting or not self._may_shrink(situation):
             return None
-        hoped = plan_restart(job.shape, with_starting(situation, job.members.starting()), restart)
+        hoped = plan_restart(job.shape, situation.with_starting(job.members.starting()), restart)
         if isinstance(hoped, NoPlan) or not (cold := hoped.members.difference(resting)):
             return None
 

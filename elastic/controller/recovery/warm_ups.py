@@ -74,7 +74,7 @@ class WarmUps:
         have_all_failed = self._has_failed and not self._took
         if have_all_failed or now >= self._joins_at:
             return False
-        return self._due(cold, now) == set(cold) - self._job.placed
+        return self._due(cold) == set(cold) - self._job.placed
 
     def annotate_plan(self, plan: Plan) -> Plan:
         """Write into the next `plan` how warm-ups have gone, so that new leaders know it."""
@@ -125,7 +125,7 @@ class WarmUps:
         if available == self._ordered_for:
             return []
         self._ordered_for = available
-        if not (due := self._due(job.members.alive(), now)):
+        if not (due := self._due(job.members.alive())):
             return []
         # A spare may also have to import what the measured start had preloaded.
         seconds = self._seconds + job.limits.spawn_timeout_seconds
@@ -150,7 +150,7 @@ class WarmUps:
     def are_awaited(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether the job should train on without `newcomers` until they are warm."""
         self._newcomers = tuple(newcomers)
-        if self._in_place.why_not() or not self._is_warm_up_coming(now):
+        if self._in_place.why_not() or not self._is_warm_up_coming():
             self._joins_at = math.inf
             return False
         self._joins_at = min(self._joins_at, now + self._seconds)
@@ -162,15 +162,15 @@ class WarmUps:
             self._newcomers = ()
             self._job.members.reconsider()
 
-    def _is_warm_up_coming(self, now: float) -> bool:
+    def _is_warm_up_coming(self) -> bool:
         members = self._job.members
         workers = members.workers()
         # The rest of a dropped replica is warm, and would otherwise come back early as a guest.
         successors = (workers[device] for device in self._awaited if device in workers)
-        if self._due(successors, now) or not members.starting().isdisjoint(self._awaited):
+        if self._due(successors) or not members.starting().isdisjoint(self._awaited):
             return True
         alive = (member for member in self._newcomers if not members.is_gone(member))
-        return self._has_time() and bool(self._due(alive, now))
+        return self._has_time() and bool(self._due(alive))
 
     def _has_time(self) -> bool:
         seconds = max(self.timings.expected_warm_up, SHORTEST_WARM_UP_SECONDS)
@@ -196,7 +196,7 @@ class WarmUps:
         # A recovery that repeats a step for its check is not over until the one after that.
         return plan.megatron.check is None or job.step_in_flight() > plan.resume_step + 1
 
-    def _due(self, members: Iterable[Member], now: float) -> set[Member]:
+    def _due(self, members: Iterable[Member]) -> set[Member]:
         idle = set(members) - self._job.placed - self._is_warm.keys()
         avoided = self._job.situation().avoided if idle else ()
         return {member for member in idle if member.device not in avoided}

@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.base.phases import Phase
-from everstep.elastic.controller.policy.policy import FailurePolicy
+from everstep.elastic.controller.policy.restrictions import can_spare
 from everstep.elastic.controller.results.rollbacks import Rollbacks
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.explain import few
@@ -84,9 +84,8 @@ def many(gpus: int, stages: int) -> int:
 class Proofs:
     """The proofs against the GPUs of `job`, and what follows from them."""
 
-    def __init__(self, job: Job, policy: FailurePolicy, rollbacks: Rollbacks) -> None:
+    def __init__(self, job: Job, rollbacks: Rollbacks) -> None:
         self._job = job
-        self._policy = policy
         self._rollbacks = rollbacks
         self._seconds = job.anomalies.settings.transient_window_seconds
         self._seen: set[EntryId | None] = set()
@@ -102,10 +101,6 @@ class Proofs:
         """The GPUs that the job could not spare, with its workers at the time."""
         self._told: Scrutiny | None = Scrutiny()
         self._banned_for: object = None
-
-    @property
-    def _generation(self) -> int:
-        return max(self._job.plans, default=0)
 
     # The evidence.
 
@@ -197,7 +192,7 @@ class Proofs:
         if not gpus or ProofKind.FLIP in self._off:
             return []
         entry = CheckOffEntry(
-            generation=self._generation,
+            generation=self._job.planned,
             kind=ProofKind.FLIP,
             gpus=gpus,
             found_at=now,
@@ -254,7 +249,7 @@ class Proofs:
             return []
         devices = ", ".join(few(proofs[0].device for proofs in found.values()))
         entry = CheckOffEntry(
-            generation=self._generation,
+            generation=self._job.planned,
             kind=kind,
             gpus=tuple(found),
             found_at=now,
@@ -289,7 +284,7 @@ class Proofs:
         # A rank that is still starting might miss the order.
         if scrutiny != self._told and job.phases.current is Phase.RUNNING:
             self._told = scrutiny
-            result.append(Send(ScrutinyChanged(self._generation, scrutiny, now)))
+            result.append(Send(ScrutinyChanged(self._job.planned, scrutiny, now)))
         return result
 
     def _is_trial_over(self, last: ProofEntry) -> bool:
@@ -299,7 +294,7 @@ class Proofs:
         # The first flip stops all ranks, so a trial would show nothing.
         if last.kind == ProofKind.FLIP or self._was_alone_in_replay(last.gpu):
             return True
-        first = last.found_in if last.generation == self._generation else job.plan.resume_step
+        first = last.found_in if last.generation == self._job.planned else job.plan.resume_step
         return job.step_in_flight() >= first + TRIAL_STEPS
 
     def _was_alone_in_replay(self, gpu: str) -> bool:
@@ -308,8 +303,9 @@ class Proofs:
 
     def _needs(self, device: DeviceId) -> bool:
         # The planner is slow for a large job, and this is asked at every tick.
-        workers = self._job.members.changes, self._job.members.starting(), self._generation
-        if self._needed.get(device) != workers and self._policy.can_spare({device}):
+        job = self._job
+        workers = job.members.changes, job.members.starting(), job.planned
+        if self._needed.get(device) != workers and can_spare(job, job.situation(), {device}):
             return False
         self._needed[device] = workers
         return True
@@ -330,7 +326,7 @@ class Proofs:
         stays = is_needed and not is_fatal
         first = min(it.step for it in self._proofs if it.gpu == gpu)
         entry = self._proven[gpu] = GpuProvenEntry(
-            generation=self._generation,
+            generation=self._job.planned,
             device=str(device),
             gpu=gpu,
             kind=kind,

@@ -76,12 +76,8 @@ class Rollbacks:
         """The last iteration that was abandoned since the latest plan."""
 
     @property
-    def _generation(self) -> int:
-        return max(self._job.plans, default=0)
-
-    @property
     def _is_decided(self) -> bool:
-        return bool(self._recent) and self._recent[-1].generation == self._generation
+        return bool(self._recent) and self._recent[-1].generation == self._job.planned
 
     @property
     def is_under_way(self) -> bool:
@@ -149,7 +145,7 @@ class Rollbacks:
         """Rule out these steps for good, even if Megatron's tracker names one of them."""
         self.rule_out(first, cause)
         self.move_aside(last)
-        return [StepsCorruptEntry(generation=self._generation, step=first, last_step=last)]
+        return [StepsCorruptEntry(generation=self._job.planned, step=first, last_step=last)]
 
     def move_aside(self, last: int) -> None:
         """Have the next plan move the states up to step `last` aside, after its own load."""
@@ -167,7 +163,7 @@ class Rollbacks:
     @property
     def _next_request(self) -> RollbackRequested | None:
         job = self._job
-        is_trying = job.updates.is_on_trial(self._generation)
+        is_trying = job.updates.is_on_trial(self._job.planned)
         if not job.plans or job.ending or is_trying or self._states.rollback:
             return None
         return next(iter(self._requests.values()), None)
@@ -194,7 +190,7 @@ class Rollbacks:
         for proven in self.faulty:
             names = job.members.physical_names()
             trains = any(names.get(member.device) == proven.gpu for member in job.placed)
-            if job.ending or (trains and proven.generation == self._generation):
+            if job.ending or (trains and proven.generation == self._job.planned):
                 continue
             if self._states.takes_snapshots or job.saves.is_on:
                 return job.stop_ranks(_blame(proven), now, urgent=False)
@@ -254,7 +250,7 @@ class Rollbacks:
         self._states.rollback = self._ruled_out
         step = wanted.step
         skip = RollbackEntry(
-            generation=self._generation,
+            generation=self._job.planned,
             step=step,
             data=(step, step),
             resume_step=step,
@@ -276,7 +272,7 @@ class Rollbacks:
         if state is None:
             return self._keep_errors(proven)
         entry = RollbackEntry(
-            generation=self._generation,
+            generation=self._job.planned,
             step=max(self._newest() + 1, self._job.step_in_flight()),
             data=None,
             resume_step=state.step + 1,
@@ -346,7 +342,7 @@ class Rollbacks:
         last = entry.step
         self._recent.append(entry)
         self._close_request(entry.request)
-        if entry.generation == self._generation:
+        if entry.generation == self._job.planned:
             job.pending_reruns.leave_out(entry.skipped)
             self.abandon(first, last, _explained(entry))
         if entry.only_skips:

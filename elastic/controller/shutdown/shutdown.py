@@ -14,7 +14,7 @@ While the snapshot is the only copy of committed steps, no deadline ends the job
 snapshot, and tries to write it for checkpoint.timeout_seconds. Plain `everstep stop` is the
 exception. It pauses the ranks, has the snapshot written, and ends the job even if that fails.
 
-`ending_table` has the states and their transitions. A new leader learns from the stored
+`table` has the states and their transitions. A new leader learns from the stored
 `SaveRequested` that the job is ending.
 """
 
@@ -25,8 +25,8 @@ from typing import assert_never
 
 from msgspec.structs import replace
 
-from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.base.ending import FINAL_OUTCOMES, Ending, end
+from everstep.elastic.controller.base.errors import CANNOT_SAVE
 from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.policy.plain_command import (
     attempt_without_hooks,
@@ -64,7 +64,6 @@ class Shutdown:
         states: States,
         policy: FailurePolicy,
         requests: SnapshotRequests,
-        checkpoints: CheckpointConfig,
         world_size: int,
     ) -> None:
         self._world_size = world_size
@@ -73,7 +72,7 @@ class Shutdown:
         self._states = states
         self._policy = policy
         self._requests = requests
-        self._checkpoints = checkpoints
+        self._checkpoints = job.checkpoint_settings
         self._ended: tuple[ScriptEnded, float] | None = None
         """The script's end, and the time until which the first rank's report is awaited."""
         self._cannot_save = ""
@@ -124,6 +123,21 @@ class Shutdown:
         if not job.plans or not self._saves.is_on:
             return self.finish(None)
         return self.store(now) + job.stop_ranks(reason, now, urgent=True)
+
+    def leave_refused_saves(self, now: float) -> list[Effect]:
+        """End a launch whose saves keep being refused, if the plain command can take over."""
+        job = self._job
+        error = self._saves.why_refused
+        if not error or job.ending is not None:
+            return []
+        corrected = self._policy.evidence.why_hooks
+        if why_no_attempt(job, job.committed, self._world_size, corrected, goes_back=True):
+            return []
+        self._policy.suspect_saves()
+        reason = f"{CANNOT_SAVE}{error}; fix that error, or choose another --save"
+        self.begin("halted", reason)
+        # As the job is ending already, this starts no ranks for one more save.
+        return self._policy.store() + self.halt(reason, now)
 
     def begin(self, outcome: str, reason: str, deadline: float = math.inf) -> None:
         """Begin shutting the job down. The deadline of an earlier stop request still applies."""

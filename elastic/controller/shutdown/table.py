@@ -1,7 +1,7 @@
 """The state machine of a job that is ending. This module is pure.
 
 `state_of` names the state, and the first row of that state in `TABLE` that applies gives the
-action. `ending` gathers the facts and acts. docs/protocol.md is generated from this module.
+action. `shutdown` gathers the facts and acts. docs/protocol.md is generated from this module.
 
 The state follows from the facts and is not stored. Failures, new plans and the workers' reports
 change it too, and a new leader may take over in any state.

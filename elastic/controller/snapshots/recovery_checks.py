@@ -23,11 +23,7 @@ from msgspec.structs import replace
 from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.state.job import Job
 from everstep.elastic.planning.repeated_steps import has_room_to_repeat, repeating
-from everstep.elastic.planning.restore_points import (
-    RestorePoint,
-    last_committed,
-    newest_state,
-)
+from everstep.elastic.planning.restore_points import RestorePoint, last_committed, newest_state
 from everstep.elastic.protocol.deferral import Deferral
 from everstep.elastic.protocol.journal.recovery import RecoveryCheckedEntry
 from everstep.elastic.protocol.messages import RecoveryChecked, StepTrained

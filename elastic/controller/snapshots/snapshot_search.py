@@ -17,12 +17,7 @@ from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.controller.base.events import Effect, FindSnapshots, SnapshotsFound
 from everstep.elastic.controller.snapshots.states import States
 from everstep.elastic.controller.state.job import Job
-from everstep.elastic.controller.state.saves import Saves
-from everstep.elastic.planning.restore_points import (
-    RestorePoint,
-    newest_state,
-    states_in_memory,
-)
+from everstep.elastic.planning.restore_points import RestorePoint, newest_state, states_in_memory
 from everstep.elastic.protocol.journal.job import SnapshotAwaitedEntry
 from everstep.elastic.protocol.messages import Finalized
 from everstep.elastic.protocol.snapshots import NO_NODE
@@ -34,10 +29,9 @@ LOOK_SECONDS = 5.0
 class SnapshotSearch:
     """What `job` knows of the snapshots that are not complete in its agents' memory."""
 
-    def __init__(self, job: Job, states: States, saves: Saves) -> None:
+    def __init__(self, job: Job, states: States) -> None:
         self._job = job
         self._states = states
-        self._saves = saves
         self.is_waiting = False
         """Whether the search has held up the latest attempt to plan."""
         self._rules = job.shape.megatron
@@ -59,7 +53,7 @@ class SnapshotSearch:
         self._is_looking = False
         self._states.writes.forget_deleted(found)
         if self._states.rollback:
-            self._saves.forget_deleted(found.checkpoints)
+            self._job.saves.forget_deleted(found.checkpoints)
 
     def is_blind(self, now: float) -> bool:
         """Return whether the disk has been unreadable for checkpoint.timeout_seconds."""

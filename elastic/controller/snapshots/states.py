@@ -25,12 +25,11 @@ import sys
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.controller.base.events import Effect
 from everstep.elastic.controller.snapshots.recovery_checks import RecoveryChecks
 from everstep.elastic.controller.snapshots.snapshot_writes import SnapshotWrites
 from everstep.elastic.controller.state.job import Job
-from everstep.elastic.controller.state.saves import CorruptSteps, Saves
+from everstep.elastic.controller.state.saves import CorruptSteps
 from everstep.elastic.planning.planner import Restart
 from everstep.elastic.planning.restore_points import (
     RestorePoint,
@@ -60,16 +59,11 @@ NO_NEW_START = (
 class States:
     """The snapshots and checkpoints from which `job` could restart."""
 
-    def __init__(
-        self,
-        job: Job,
-        saves: Saves,
-        checkpoints: CheckpointConfig,
-        checks: RecoveryChecks,
-    ) -> None:
+    def __init__(self, job: Job, checks: RecoveryChecks) -> None:
         self._checks = checks
         self._job = job
-        self._saves = saves
+        self._saves = job.saves
+        checkpoints = job.checkpoint_settings
         self._location = checkpoints.location
         self._rules = rules = job.shape.megatron
         self.writes = SnapshotWrites(checkpoints.location, checkpoints.timeout_seconds, job.plans)
@@ -82,7 +76,7 @@ class States:
         """The first step that the next plan may not load, and the reason."""
         self.corrupt = CorruptSteps(Journaled())
         """The steps that earlier leaders found to be corrupt."""
-        self.own_files = saves.own_files
+        self.own_files = job.saves.own_files
         self._why_off = ""
         """The reason that a rank has given for taking no snapshots, if any has."""
         self._off_in = 0
@@ -117,7 +111,7 @@ class States:
     def needs_loaded(self) -> bool:
         """Whether the latest plan has yet to commit a step that replaces the state it loads."""
         job = self._job
-        return job.ran != max(job.plans, default=0) or not job.has_trained
+        return job.ran != job.planned or not job.has_trained
 
     @property
     def why_back(self) -> str | None:

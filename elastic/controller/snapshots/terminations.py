@@ -29,7 +29,6 @@ from everstep.elastic.planning.restore_points import RestorePoint, newest_state
 from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.protocol.messages import LeaderAlive, Quiesce
 from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.topology import Member
 
 ALIVE_SECONDS = 1.0
 """The time between two `LeaderAlive` messages."""
@@ -196,10 +195,7 @@ class Terminations:
         job = self._job
         if job.shape.return_seconds is not None:
             return ""
-        situation = job.situation()
-        starting = {device: Member(device, 0) for device in job.members.starting()}
-        hoped = dataclasses.replace(situation, workers={**situation.workers, **starting})
-        plan = self._plan_without_them(hoped)
+        plan = self._plan_without_them(job.situation().with_starting(job.members.starting()))
         return f"{self.reason}: {plan.reason}" if isinstance(plan, NoPlan) else ""
 
     def _plan_without_them(self, situation: PlannerInput) -> Plan | NoPlan:

@@ -14,31 +14,28 @@ from __future__ import annotations
 import dataclasses
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from msgspec import structs
 
-from everstep.elastic.checkpoint.ids import CheckpointId
 from everstep.elastic.config.checkpoint import CheckpointConfig
 from everstep.elastic.config.health import HealthConfig
 from everstep.elastic.config.numerics import RerunConfig
 from everstep.elastic.controller.base.ending import Ending
-from everstep.elastic.controller.base.events import Effect, Finish, ForgetPlan, Send, SnapshotsFound
+from everstep.elastic.controller.base.events import Check, Effect, ForgetPlan, JobReport, Send
 from everstep.elastic.controller.base.journal_entries import (
-    failure_entry,
     hang_entry,
     quiesce_entry,
     restored_entry,
     with_quiesce_entry,
 )
-from everstep.elastic.controller.base.phases import Phase, Phases, Transition
+from everstep.elastic.controller.base.phases import Phases, Transition
 from everstep.elastic.controller.state.anomalies import Anomalies
 from everstep.elastic.controller.state.commits import Commits
 from everstep.elastic.controller.state.operating import Operating
 from everstep.elastic.controller.state.pending_reruns import PendingReruns
 from everstep.elastic.controller.state.rates import Rates
 from everstep.elastic.controller.state.saves import Saves
-from everstep.elastic.controller.state.saves_on_demand import SavesOnDemand
 from everstep.elastic.controller.state.scaling import Scaling, planned_size
 from everstep.elastic.controller.state.updates import Updates
 from everstep.elastic.controller.workers.adoption import Adoption
@@ -58,42 +55,29 @@ from everstep.elastic.planning.situation import PlannerInput
 from everstep.elastic.planning.sizes import range_of, size_problem
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.journal.entry import JournalEntry
-from everstep.elastic.protocol.journal.failures import StalledEntry
+from everstep.elastic.protocol.journal.failures import FailureEntry, StalledEntry
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.recovery import PhaseDoneEntry, PlanEntry, RunningEntry
-from everstep.elastic.protocol.journal.requests import RollbackRefusedEntry
 from everstep.elastic.protocol.messages import (
     Anomaly,
     CheckpointRefused,
-    CheckpointRequested,
     DeviceNotice,
     Failed,
     PhaseDone,
     Quiesce,
     RecoveryPhase,
     RollbackRequested,
-    SaveFailed,
     SaveRequested,
     ScaleRequested,
-    ScriptReport,
-    SnapshotDamaged,
-    SnapshotWritten,
     StepDone,
     WholePlan,
     WorkerStatus,
 )
-from everstep.elastic.protocol.plan import NoPlan, Plan
-from everstep.elastic.protocol.plan_history import KEPT_PLANS, newest_return, publication
+from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.protocol.plan_history import dispensable, newest_return, publication
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import SettingsChanged, SettingsRequested, Update
-from everstep.health.classify import NodeGone, classify
 from everstep.health.events import DeviceId
-
-Check = Callable[[float], list[Effect]]
-"""A function of the time that acts if something is due."""
-
-JobReport = ScriptReport | SnapshotDamaged | SnapshotWritten | SnapshotsFound
-"""A report that the controller passes to the job without interpreting it."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -158,13 +142,9 @@ class Job(ABC):
         self.start = Start(self.members, start_seconds)
         self.quiescence = Quiescence((), now, start_seconds)
         self.adoption = Adoption(())
-        self._announced: Quiesce | None = None
+        self.announced: Quiesce | None = None
         """The newest announcement, until its plan is made."""
-        self._short_since: float | None = None
-        """The time at which the next plan began to wait for missing workers or nodes."""
         self.updates = Updates(self.plans, self.shape)
-        self._update_generation = 0
-        """The generation that was announced to try an update."""
         self.ran = 0
         """The newest generation that ran."""
         self.running_since = self.planned_at = now
@@ -184,7 +164,6 @@ class Job(ABC):
         self.saves = Saves(inputs.checkpoints, shape.megatron)
         for earlier in self.plans.values():
             self.saves.record_plan(earlier)
-        self.on_demand = SavesOnDemand(shape.megatron.saved)
 
     # What both kinds of job implement.
 
@@ -213,8 +192,12 @@ class Job(ABC):
         """Do what is due in every phase."""
 
     @abstractmethod
-    def _update_problem(self, update: Update) -> str:
+    def update_problem(self, update: Update) -> str:
         """Return why the job cannot try this `everstep update` now, or "" if it can."""
+
+    @abstractmethod
+    def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
+        """Accept or refuse a request from `everstep rollback`."""
 
     @abstractmethod
     def save_before_drain(self, now: float) -> list[Effect]:
@@ -238,10 +221,6 @@ class Job(ABC):
     ) -> list[Effect]:
         """Restore what the workers have reported so far, after a change of leader."""
 
-    @abstractmethod
-    def _record_error(self, failed: Failed) -> None:
-        """Give the failure policy the failure of a worker that the plan needs."""
-
     # What only a job with hooks has to do.
 
     @property
@@ -256,12 +235,15 @@ class Job(ABC):
     def record_step(self, done: StepDone, is_timed: bool) -> None:  # noqa: B027
         """Learn from a rank's committed step. Its times are reliable only if `is_timed`."""
 
+    def record_failure(self, failed: Failed | DeviceNotice, entry: FailureEntry) -> None:  # noqa: B027
+        """Learn from a failure, or from a warning about a GPU that may be about to fail."""
+
     def record_anomaly(self, anomaly: Anomaly, now: float) -> list[Effect]:
         """Handle a NaN, a loss spike or corrupted state."""
         return []
 
-    def retry_load(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Load an older checkpoint if the plan's is damaged, or the same if it was unreadable."""
+    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
+        """Record that a rank cannot load a checkpoint, which is no failure of its GPU."""
         return []
 
     def _awaits_nodes(self, now: float) -> bool:
@@ -271,26 +253,9 @@ class Job(ABC):
     def resume_ending(self, request: SaveRequested | None) -> None:  # noqa: B027
         """Continue ending the job, if the previous leader had begun to."""
 
-    def record_rollback_request(self, request: RollbackRequested) -> list[Effect]:
-        """Accept or refuse a request from `everstep rollback`."""
-        reason = "a rollback on request needs everstep's hooks"
-        return [RollbackRefusedEntry(request=request.id, reason=reason)]
-
     def after_reports(self, effects: list[Effect]) -> list[Effect]:
         """Add to the `effects` of the reports that a node has just sent."""
         return effects
-
-    def pays(self, before: float, after: float, now: float) -> bool:
-        """Return whether raising the throughput from `before` to `after` is worth a pause."""
-        return True
-
-    def postpone_growth(self, newcomers: Sequence[Member], now: float) -> list[Effect]:
-        """Return the journal entry that says why these workers do not join yet, if they do not."""
-        return []
-
-    def postpone_scaling(self, replicas: int, now: float) -> list[Effect]:
-        """Return the journal entry that says why this size does not pay yet, unless it is known."""
-        return []
 
     def awaits_warm_up(self, newcomers: Iterable[Member], now: float) -> bool:
         """Return whether these workers should join only later, when they can start faster."""
@@ -321,6 +286,10 @@ class Job(ABC):
     def shape(self, shape: JobShape) -> None:
         self._shape = shape
 
+    def learn(self, **rules: object) -> None:
+        """Give the planner what the job has measured, as fields of `ScriptRules`."""
+        self.shape = self.shape.with_megatron(**rules)
+
     def locate(self, nodes: Iterable[int]) -> list[Effect]:
         """Update the NVLink domains of these nodes, which may make a better plan possible."""
         agents = self.members.agents
@@ -334,19 +303,19 @@ class Job(ABC):
         return self.plans[max(self.plans)] if self.plans else None
 
     @property
-    def is_announced(self) -> bool:
-        """Whether the controller has told the workers to stop, and has yet to send the new plan."""
-        return self._announced is not None
+    def planned(self) -> int:
+        """The generation of the newest plan, or 0."""
+        return max(self.plans, default=0)
 
     @property
-    def announced(self) -> Quiesce | None:
-        """The order to stop for the next plan, until that plan is made."""
-        return self._announced
+    def is_announced(self) -> bool:
+        """Whether the controller has told the workers to stop, and has yet to send the new plan."""
+        return self.announced is not None
 
     @property
     def stops_at_once(self) -> bool:
         """Whether the workers were told to stop without finishing their step."""
-        return self._announced is not None and self._announced.urgent
+        return self.announced is not None and self.announced.urgent
 
     def nodes_in_use(self) -> frozenset[int]:
         """Return the nodes that the latest plan needs, which may not leave the job."""
@@ -361,83 +330,11 @@ class Job(ABC):
         """Whether a step has been committed under the newest plan."""
         return self.plan is not None and self.commits.newest >= self.plan.resume_step
 
-    # The start.
-
-    def start_without_late_workers(self, now: float) -> list[Effect]:
-        """Start or halt a job whose workers were not all ready in time."""
-        has_checkpoint = self.saves.is_on and self.saves.newest is not None
-        verdict = self.start.without_late_workers(self.shape, has_checkpoint=has_checkpoint)
-        if isinstance(verdict, NoPlan):
-            return self.halt(verdict.reason, now)
-        return [verdict, *self.plan_now(now)]
-
     def begin_after(self, generation: int) -> None:
         """Continue the plan numbering of an earlier run, whose last plan was `generation`."""
         self.generation = max(self.generation, generation + 1)
 
-    # Failures.
-
-    def record_losses(
-        self, lost: Collection[Member], evidence: str, now: float, *, is_host_silent: bool = False
-    ) -> list[Effect]:
-        """Record the failure of workers that were lost together with their node's agent.
-
-        The agent normally reports a worker's failure, so nobody reports these.
-        """
-        effects: list[Effect] = []
-        failures = []
-        for member in sorted(lost):
-            self.members.remove(member)
-            self.quiescence.record_lost(member)
-            gone = NodeGone(member.device, member.incarnation, evidence)
-            failure = classify(gone, device_healthy=False, now=now)
-            fault = self.failures.agent_fault(member)
-            cause = (fault.fault, fault.at, None, fault.step) if fault else (None, None, None, None)
-            entry = self.record_failure(Failed(failure, *cause))
-            effects.append(structs.replace(entry, is_host_silent=True) if is_host_silent else entry)
-            failures.append(failure)
-        effects += self.quarantine.record_failures(failures, now)
-        for device in filter(self.members.is_ready, (member.device for member in lost)):
-            # The node's next agent already has a new worker on this GPU.
-            self.quarantine.record_return(device, now)
-        return effects
-
-    def record_failure(self, failed: Failed | DeviceNotice) -> JournalEntry:
-        """Record a new failure of a worker or a GPU, and return its journal entry."""
-        placed = failed.member in self.placed or not self.plans
-        if isinstance(failed, DeviceNotice):
-            placed = False
-        elif placed:
-            self._record_error(failed)
-        if placed:
-            self.failures.record_interruption(failed.failure)
-        return failure_entry(
-            failed,
-            phase=self.phases.at_event,
-            step_in_flight=self.step_in_flight(),
-            placed=placed,
-            generation=max(self.plans, default=0),
-        )
-
-    def refuse_checkpoint(self, refused: CheckpointRefused, now: float) -> list[Effect]:
-        """Record that a worker cannot load a checkpoint, which is no failure of its GPU."""
-        result = self.saves.exclude(refused)
-        if refused.generation != max(self.plans, default=0):
-            return result
-        return result + self.retry_load(refused, now)
-
-    def record_lost_connection(self, member: Member, now: float, detail: str = "") -> None:
-        """Record that a worker of the latest plan lost its connection to another worker."""
-        building = detail if self.phases.at_event is Phase.REBUILDING else ""
-        cause = f"{member} lost a connection that no failure explains"
-        if slow := self.slow_user_code.reason:
-            cause = f"{member} timed out in a collective, because {slow}"
-        elif building:
-            cause += (
-                f" while creating process groups ({building[-200:]}; each agent's --host must be "
-                "an address at which all other nodes reach it, on any port)"
-            )
-        self.adoption.suspect(cause, now + self.limits.corroboration_seconds)
+    # Deadlocks.
 
     def watch_stalls(self) -> None:
         """Start to watch for deadlocks, once all workers have the latest plan's process groups."""
@@ -480,10 +377,10 @@ class Job(ABC):
         """
         self.generation += 1
         self.resize()
-        if self._announced is not None:
+        if self.announced is not None:
             # Not every agent may have received the announcement that this one replaces.
-            ask_agents |= self._announced.ask_agents
-            abort_all |= self._announced.abort_all
+            ask_agents |= self.announced.ask_agents
+            abort_all |= self.announced.abort_all
         reason = f"{cause}: {'stop at once' if urgent else 'stop after the current step'}"
         lost = tuple(sorted(self.placed - self.members.alive()))
         quiesce = Quiesce(self.generation, urgent, lost, reason, ask_agents, abort_all, cause)
@@ -494,7 +391,7 @@ class Job(ABC):
 
     def quiesce(self, quiesce: Quiesce, now: float) -> JournalEntry:
         """Begin waiting for the job's live workers to stop training and report their progress."""
-        self._announced = quiesce
+        self.announced = quiesce
         alive = self.members.alive()
         limits = self.limits
         # Unless it is urgent, workers finish the step in flight.
@@ -530,22 +427,8 @@ class Job(ABC):
             return self.limits.lease_seconds
         return self.limits.spawn_timeout_seconds
 
-    def may_get_workers(self, now: float) -> bool:
-        """Return whether a job with too few workers for its first plan should wait for more.
-
-        Right after a worker fails, its node may not yet have reported whether it is starting a
-        replacement. The job waits up to health.corroboration_seconds for that report.
-        """
-        if not self.saves.is_on or self.members.complete:
-            return False
-        if self._short_since is None:
-            self._short_since = now
-        waits = self.return_seconds if self.members.may_grow else self.limits.corroboration_seconds
-        return now < self._short_since + waits
-
     def _publish(self, plan: Plan, now: float) -> list[Effect]:
         """Make `plan` the latest plan, and send it to the workers."""
-        self._short_since = None
         self.planned_at = now
         plan = self.pending_reruns.annotate_plan(plan, self.members.workers())
         plan = self.scaling.annotate_plan(plan, self.shape)
@@ -556,7 +439,7 @@ class Job(ABC):
         before = self.plan
         self.plans[self.generation] = plan
         self.placed = plan.members
-        self._announced = None
+        self.announced = None
         self.await_adoption()
         self.commits = Commits(self.placed, {}, plan.resume_step - 1)
         if plan.rolls_back:
@@ -612,71 +495,11 @@ class Job(ABC):
         return result
 
     def forget_plans(self) -> list[Effect]:
-        """Delete the oldest plans (assignments of GPUs to ranks) from the store if it has too many.
-
-        Call this only once all workers have switched to the latest plan.
-        """
-        plan = self.plan
-        if len(self.plans) < 2 * KEPT_PLANS or plan is None:
-            return []
-        # The run's files may lack steps until the first and the last rank report a later one
-        # (`elastic.run_files.steps`). Until then, a new leader needs the plans of those steps.
-        steps = self.commits.steps
-        ends = (plan.whole_placement[0].member, plan.whole_placement[-1].member)
-        if min(steps.get(member, -1) for member in ends) <= plan.resume_step:
-            return []
-        old = list(self.plans)[:-KEPT_PLANS]
-        oldest, *_ = list(self.plans)[-KEPT_PLANS:]
-        effects: list[Effect] = [Send(WholePlan(self.plans[oldest]))]
+        """Delete old plans from the store. Call this only once the latest one runs."""
+        old = dispensable(self.plans, self.commits.steps)
         for generation in old:
             del self.plans[generation]
-            effects.append(ForgetPlan(generation))
-        return effects
-
-    # Saves.
-
-    def save_if_due(self, now: float) -> list[Effect]:
-        """Request a save that is due. An ending job requests its last one separately."""
-        served = self.serve_saves()
-        if self.ending:
-            return served
-        if self.on_demand.are_awaited and not self.saves.are_scripts_only:
-            # A worker keeps only one order, and this save stands in for a timed one.
-            return served + self.on_demand.order(self.plans[self.generation], now)
-        return served + self.saves.check(self.commits.newest, now)
-
-    def record_checkpoint_request(self, request: CheckpointRequested) -> list[Effect]:
-        """Accept or refuse a request from `everstep checkpoint save`."""
-        if self.plans:
-            state = CheckpointId(self.step_in_flight() - 1, max(self.plans))
-        else:
-            state = CheckpointId(self.shape.megatron.first_step - 1, self.generation - 1)
-        return self.on_demand.record_request(request.id, state) + self.serve_saves()
-
-    def serve_saves(self) -> list[Effect]:
-        """Answer the users whose checkpoint is complete, or can never be saved."""
-        if not self.on_demand.are_awaited:
-            return []
-        if self.shape.megatron.only_restarts or not self.saves.is_on:
-            return self.on_demand.refuse_all("a save on demand needs --save and everstep's hooks")
-        newest = self.saves.newest
-        is_final = newest is not None and newest.step >= self.shape.steps - 1
-        return self.on_demand.serve(newest, has_stopped=is_final)
-
-    def record_failed_save(self, report: SaveFailed, now: float) -> list[Effect]:
-        """Count a failed save, and tell the users who wait for it, unless another one follows."""
-        is_outdated = report.checkpoint.generation < max(self.plans, default=0)
-        is_interrupted = self.stops_at_once or is_outdated
-        answers = [] if self.ending or is_interrupted else self.on_demand.record_failed(report)
-        if answers and report.moved_to:
-            return answers
-        return self.saves.record_failed(report, now) + answers
-
-    def answer_last_requests(self, finish: Finish) -> list[Effect]:
-        """Answer the users who still wait for a checkpoint as the job ends."""
-        served = self.on_demand.serve(self.saves.newest, has_stopped=True)
-        why = f"the job ended first ({finish.outcome}: {finish.reason})"
-        return served + self.on_demand.refuse_all(why)
+        return [Send(WholePlan(self.plans[min(self.plans)])), *map(ForgetPlan, old)] if old else []
 
     # Scaling and updates.
 
@@ -706,6 +529,13 @@ class Job(ABC):
             self.shape = dataclasses.replace(self.shape, replicas=size)
             self.scaling.pack(self.shape)
 
+    def return_to_size(self, size: int, reason: str) -> list[Effect]:
+        """Give up the present number of replicas, at which the job cannot train."""
+        self.shape = dataclasses.replace(self.shape, replicas=size)
+        result = self.scaling.revert(reason, self.generation, size)
+        self.resize()
+        return result
+
     def record_settings_request(self, request: SettingsRequested) -> list[Effect]:
         """Accept or refuse the operating settings from `everstep update`."""
         effects = self.operating.record_request(request)
@@ -718,29 +548,13 @@ class Job(ABC):
         """Restore the state of `everstep update`, after a change of leader."""
         return self.updates.recall(journaled)
 
-    def advance_update(self, now: float) -> list[Effect]:
-        """Have a worker check a requested `everstep update`, and then pause the ranks to try it."""
-        updates = self.updates
-        if (request := updates.request) is None:
-            return []
-        if self.ending is not None:
-            return updates.refuse("the job is ending")
-        if updates.checked is None:
-            return updates.begin_check(self.members.alive(), self.placed)
-        if problem := self._update_problem(updates.checked):
-            return updates.refuse(problem)
-        if not self.may_pause:
-            return []
-        self._update_generation = self.generation + 1
-        return self.stop_ranks(f"update {request.id} is ready for its trial", now, urgent=False)
-
     @property
-    def _next_trial(self) -> Update | None:
+    def next_trial(self) -> Update | None:
         """The checked update that the next plan should try, if the ranks were paused for it.
 
         After a failure, the training state may have no backup until the next step is committed.
         """
-        is_clean = self._update_generation == self.generation and self.ending is None
+        is_clean = self.updates.paused_for == self.generation and self.ending is None
         return self.updates.checked if is_clean else None
 
     # The end.

@@ -11,7 +11,8 @@ from collections import defaultdict
 from typing import Final
 
 from everstep.elastic.checkpoint.ids import CheckpointId
-from everstep.elastic.controller.base.events import Effect, Send
+from everstep.elastic.controller.base.events import Effect, Finish, Send
+from everstep.elastic.controller.state.job import Job
 from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.requests import (
     SaveAcceptedEntry,
@@ -26,20 +27,15 @@ MAX_PLANS: Final = 3
 
 
 class SavesOnDemand:
-    """The checkpoints that users are waiting for, in a job that was launched from `loaded`."""
+    """The checkpoints that the users of `job` are waiting for."""
 
-    def __init__(self, loaded: CheckpointId | None) -> None:
-        self._loaded = loaded
+    def __init__(self, job: Job) -> None:
+        self._job = job
         self._open: dict[str, CheckpointId] = {}
         """For each request without an answer, the newest state that the job had when it came."""
         self._answered: set[str] = set()
         self._ordered_in: defaultdict[str, set[int]] = defaultdict(set)
         """The plans whose ranks this leader has told of each request."""
-
-    @property
-    def are_awaited(self) -> bool:
-        """Whether any request has no answer yet."""
-        return bool(self._open)
 
     def recall(self, journaled: Journaled) -> None:
         """Restore the requests that earlier leaders have accepted or answered."""
@@ -51,14 +47,31 @@ class SavesOnDemand:
             if entry.request not in self._answered
         }
 
-    def record_request(self, request: str, state: CheckpointId) -> list[Effect]:
-        """Accept a request that finds the job at `state`, unless it is known."""
+    def record_request(self, request: str) -> list[Effect]:
+        """Accept or refuse a request, unless it is known."""
+        job = self._job
         if request in self._open or request in self._answered:
-            return []
+            return self.serve()
+        if job.plans:
+            state = CheckpointId(job.step_in_flight() - 1, max(job.plans))
+        else:
+            state = CheckpointId(job.shape.megatron.first_step - 1, job.generation - 1)
         self._open[request] = state
-        return [SaveAcceptedEntry(request=request, generation=state.generation, step=state.step)]
+        entry = SaveAcceptedEntry(request=request, generation=state.generation, step=state.step)
+        return [entry, *self.serve()]
 
-    def order(self, plan: Plan, now: float) -> list[Effect]:
+    def save_if_due(self, now: float) -> list[Effect]:
+        """Order a user's save, or else a timed one. An ending job orders its last one itself."""
+        job = self._job
+        served = self.serve()
+        if job.ending:
+            return served
+        if self._open and not job.saves.are_scripts_only:
+            # A worker keeps only one order, and this save stands in for a timed one.
+            return served + self._order(job.plans[job.generation], now)
+        return served + job.saves.check(job.commits.newest, now)
+
+    def _order(self, plan: Plan, now: float) -> list[Effect]:
         """Tell the training ranks of `plan` to save, unless they know of every open request."""
         new = [it for it in self._open if plan.generation not in self._ordered_in[it]]
         why = f"the ranks were stopped {MAX_PLANS} times before they had saved"
@@ -75,24 +88,46 @@ class SavesOnDemand:
         order = SaveRequested(plan.generation, max(steps), reason, at=now, is_on_demand=True)
         return [*effects, Send(order)]
 
-    def serve(self, newest: CheckpointId | None, *, has_stopped: bool) -> list[Effect]:
-        """Answer the requests that the `newest` checkpoint satisfies.
+    def serve(self) -> list[Effect]:
+        """Answer the users whose checkpoint is complete, or can never be saved."""
+        job = self._job
+        if not self._open:
+            return []
+        if job.shape.megatron.only_restarts or not job.saves.is_on:
+            return self._refuse_all("a save on demand needs --save and everstep's hooks")
+        return self._serve_newest(has_stopped=job.saves.holds(job.shape.steps - 2))
+
+    def finish(self, finish: Finish) -> list[Effect]:
+        """Answer the users who still wait as the job ends."""
+        why = f"the job ended first ({finish.outcome}: {finish.reason})"
+        return self._serve_newest(has_stopped=True) + self._refuse_all(why)
+
+    def _serve_newest(self, *, has_stopped: bool) -> list[Effect]:
+        """Answer the requests that the newest checkpoint satisfies.
 
         Once training `has_stopped` for good, it is enough that it has the state that they found.
         """
-        if newest is None:
+        if (newest := self._job.saves.newest) is None:
             return []
         effects = []
         for request, state in list(self._open.items()):
             # A launch gives what it loads the run's latest generation, however old that is.
-            is_newer = (
-                state.step < newest.step if newest == self._loaded else state.precedes(newest)
-            )
+            is_loaded = newest == self._job.shape.megatron.saved
+            is_newer = state.step < newest.step if is_loaded else state.precedes(newest)
             if is_newer or (has_stopped and state.step <= newest.step):
                 effects.append(self._serve(request, newest))
         return effects
 
-    def record_failed(self, report: SaveFailed) -> list[Effect]:
+    def record_failed(self, report: SaveFailed, now: float) -> list[Effect]:
+        """Count a failed save, and tell the users who wait for it, unless another one follows."""
+        job = self._job
+        is_interrupted = job.stops_at_once or report.checkpoint.generation < job.planned
+        answers = [] if job.ending or is_interrupted else self._answer_failed(report)
+        if answers and report.moved_to:
+            return answers
+        return job.saves.record_failed(report, now) + answers
+
+    def _answer_failed(self, report: SaveFailed) -> list[Effect]:
         """Answer the requests that a failed save would have served."""
         requests = [it for it, state in self._open.items() if state.precedes(report.checkpoint)]
         if report.moved_to:
@@ -101,7 +136,7 @@ class SavesOnDemand:
         why = f"saving iteration {iteration} failed on {report.member}: {report.reason}"
         return [self._refuse(request, why) for request in requests]
 
-    def refuse_all(self, reason: str) -> list[Effect]:
+    def _refuse_all(self, reason: str) -> list[Effect]:
         """Answer every open request without a checkpoint."""
         return [self._refuse(request, reason) for request in list(self._open)]
 

@@ -33,11 +33,7 @@ from everstep.elastic.controller.base.events import Effect, Send
 from everstep.elastic.controller.workers.bans import Bans
 from everstep.elastic.controller.workers.membership import Membership
 from everstep.elastic.planning.shape.job_shape import JobShape, ReplicaRange, preferred_devices
-from everstep.elastic.planning.sizes import (
-    nodes_to_keep,
-    size_for,
-    smallest_as_fast,
-)
+from everstep.elastic.planning.sizes import nodes_to_keep, size_for, smallest_as_fast
 from everstep.elastic.protocol.bans import Source
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.requests import (
@@ -126,13 +122,11 @@ class Scaling:
         is_chosen = size > state.replicas or state.wanted == size < state.replicas
         return state.replicas if is_chosen and not self.is_resized(shape) else None
 
-    def revert(self, reason: str, generation: int, size: int = 0) -> list[Effect]:
-        """Record that the job returns to `size`, or else its previous one, in `generation`."""
-        state = self._state
+    def revert(self, reason: str, generation: int, size: int) -> list[Effect]:
+        """Record that the job returns to `size` in `generation`."""
         self.vacated = frozenset()
-        size = size or state.replicas
-        back = ScaleState(state.request, size, reason, size)
-        return self._store(replace(back, returns_in=generation))
+        back = ScaleState(self._state.request, size, reason, size, returns_in=generation)
+        return self._store(back)
 
     def pack_if_due(self, shape: JobShape) -> None:
         """Choose the GPUs to vacate, if the job already has the size that was requested."""

@@ -52,6 +52,8 @@ class Updates:
         """The request that is under way, until a plan has it."""
         self._checker: Member | None = None
         self.checked: Update | None = None
+        self.paused_for = 0
+        """The generation that was announced to try the checked update."""
         self._trial: Plan | None = None
         """The plan that tries an update, until its outcome is known."""
         self._failure: tuple[str, str] | None = None
@@ -68,7 +70,7 @@ class Updates:
     # The check.
 
     def record_request(self, request: UpdateRequested) -> list[Effect]:
-        """Record a request from `everstep update`. `Job.advance_update` acts on it."""
+        """Record a request from `everstep update`. `Draining.advance_update` acts on it."""
         if request.id in self._known:
             return []
         self._known.add(request.id)
@@ -123,6 +125,10 @@ class Updates:
         return [entry]
 
     # The trial.
+
+    def record_pause(self, generation: int) -> None:
+        """Record that the ranks stop so that plan `generation` can try the checked update."""
+        self.paused_for = generation
 
     def is_on_trial(self, generation: int) -> bool:
         """Return whether plan `generation` runs an `everstep update` that is not yet permanent.

@@ -1,1 +1,1 @@
-"""What the controller knows about a job's workers and their GPUs."""
+"""What the controller knows about a job's workers and their GPUs, and what it has banned."""

@@ -39,7 +39,7 @@ def seeds(half: int) -> Sequence[int]:
 @pytest.fixture(autouse=True)
 def few_plans(monkeypatch: pytest.MonkeyPatch) -> None:
     """Plans are deleted as early as may be: in a run there are hardly ever 32."""
-    monkeypatch.setattr("everstep.elastic.controller.state.job.KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.protocol.plan_history.KEPT_PLANS", 2)
 
 
 @pytest.mark.parametrize("half", HALVES)

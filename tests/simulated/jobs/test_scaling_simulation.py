@@ -13,7 +13,7 @@ from seed_count import SEEDS
 
 @pytest.mark.parametrize("kind", [ScaledWorld, ScaledGuestWorld])
 def test_all_invariants_hold_while_a_job_is_scaled(kind, monkeypatch):
-    monkeypatch.setattr("everstep.elastic.controller.state.job.KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.protocol.plan_history.KEPT_PLANS", 2)
     if chosen := os.environ.get("EVERSTEP_SIM_SEED"):
         kind(int(chosen)).run()
         return

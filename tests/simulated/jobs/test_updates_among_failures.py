@@ -14,7 +14,7 @@ SEEDS = range(int(os.environ.get("EVERSTEP_SIM_SEEDS", "200")) // 5)
 
 @pytest.fixture(autouse=True)
 def few_plans(monkeypatch):
-    monkeypatch.setattr("everstep.elastic.controller.state.job.KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.protocol.plan_history.KEPT_PLANS", 2)
 
 
 def test_no_update_loses_a_step_or_mixes_commands():

@@ -45,15 +45,7 @@ def test_a_take_over_that_leaves_a_plan_untold_is_found(monkeypatch: pytest.Monk
 def test_a_take_over_that_leaves_the_loss_of_a_node_untold_is_found(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    record_losses = Job.record_losses
-
-    def late(
-        job: Job, lost: Collection[Member], evidence: str, now: float, **kwargs: bool
-    ) -> list[Effect]:
-        found = "began to lead" in evidence
-        return [] if found else record_losses(job, lost, evidence, now, **kwargs)
-
-    monkeypatch.setattr(Job, "record_losses", late)
+    monkeypatch.setattr("everstep.elastic.controller.takeover.record_losses", lambda *_: [])
     # The agent's lease ends before the leader's.
     agent = SimFault("computing", 2, Kind.AGENT_CUT, 1, 0.0, 30.0)
     leader = SimFault("computing", 2, Kind.LEADER_KILL, 1, AGENT_LIMITS.lease_seconds - 1.5, 30.0)
@@ -122,7 +114,7 @@ def test_plans_deleted_without_a_whole_one_before_the_rest_are_found(
         return [effect for effect in effects if isinstance(effect, ForgetPlan)]
 
     forget_plans = Job.forget_plans
-    monkeypatch.setattr("everstep.elastic.controller.state.job.KEPT_PLANS", 1)
+    monkeypatch.setattr("everstep.elastic.protocol.plan_history.KEPT_PLANS", 1)
     monkeypatch.setattr(Job, "forget_plans", forget)
     assert_found(monkeypatch, "is gone before")
 

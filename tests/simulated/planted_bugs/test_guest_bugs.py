@@ -8,14 +8,14 @@ from msgspec.structs import replace
 from violations import first_violation
 
 from everstep.elastic.controller.changes import draining
-from everstep.elastic.controller.recovery import repeated_steps
+from everstep.elastic.controller.recovery import plan_choice
 from everstep.elastic.controller.workers.bans import Bans
 from everstep.elastic.protocol.attempts import FailureRecord
 from everstep.elastic.protocol.plan import Plan
 
 
 def test_a_guest_that_computes_samples_of_whole_replicas_too_is_found(monkeypatch) -> None:
-    plan_restart = repeated_steps.plan_restart
+    plan_restart = plan_choice.plan_restart
 
     def with_one_more(*args):
         plan = plan_restart(*args)
@@ -24,7 +24,7 @@ def test_a_guest_that_computes_samples_of_whole_replicas_too_is_found(monkeypatc
         guests = tuple(replace(each, microbatches=each.microbatches + 1) for each in plan.guests)
         return replace(plan, megatron=replace(plan.megatron, guests=guests))
 
-    monkeypatch.setattr(repeated_steps, "plan_restart", with_one_more)
+    monkeypatch.setattr(plan_choice, "plan_restart", with_one_more)
     assert "has the samples" in first_violation(world=GuestWorld)[0]
 
 

@@ -11,7 +11,7 @@ BUGS = {
     "an I/O error is a bug": (evidence, "outage_in", lambda *_, **__: None),
     "outages are not waited out": (History, "awaits_end_of_outage", False),
     "--max-restarts is ignored": (History, "has_restarts_left", False),
-    "no GPU is ever suspected": (table, "_suspects", lambda _: []),
+    "no GPU is ever suspected": (table, "suspected_gpus", lambda _: []),
 }
 
 

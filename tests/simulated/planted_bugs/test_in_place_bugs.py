@@ -5,9 +5,9 @@ from in_place_world import InPlaceUpdateWorld, LosingWorld
 from violations import assert_found, first_violation
 
 from everstep.elastic.config.health import HealthConfig
-from everstep.elastic.controller.hooked_job import HookedJob
 from everstep.elastic.controller.policy import table
 from everstep.elastic.controller.policy.evidence import FailureEvidence
+from everstep.elastic.controller.recovery.in_place import InPlace
 from everstep.elastic.worker import restarts
 from everstep.elastic.worker.restarts import Restarts
 
@@ -47,5 +47,5 @@ def test_a_process_that_is_kept_through_an_update_is_found(monkeypatch):
         return adopt(worker, plan, now)
 
     monkeypatch.setattr(Restarts, "_adopt", whatever_the_command)
-    monkeypatch.setattr(HookedJob, "_why_new_processes", lambda job: "")
+    monkeypatch.setattr(InPlace, "_obstacle", lambda *_: "")
     assert "a second command" in first_violation(seeds=20, world=InPlaceUpdateWorld)[0]

@@ -147,7 +147,7 @@ def test_a_failure_that_an_agent_writes_again_is_not_a_second_one() -> None:
 
 def test_a_long_job_leaves_no_more_keys_than_a_short_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """And a new leader in the end knows the same plans."""
-    monkeypatch.setattr("everstep.elastic.controller.state.job.KEPT_PLANS", 2)
+    monkeypatch.setattr("everstep.elastic.protocol.plan_history.KEPT_PLANS", 2)
     stage = training()
     sizes = []
     for _ in range(24):
