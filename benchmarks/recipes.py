@@ -129,7 +129,11 @@ def forecast(name: str, config: RunConfig) -> Row:
     outcome = outcome_of_loss(job_shape(config), devices, devices[:1])
     if isinstance(outcome, NoPlan):
         is_single = config.megatron.replicas_together == config.parallel.replicas
-        why = "it has one replica or EP group" if is_single else config.megatron.why_not_fewer
+        why = (
+            "it has one replica or EP group"
+            if is_single
+            else config.megatron.why_not.fewer_replicas
+        )
         return row(why or outcome.reason, "", False, 0.0)
     return row("", outcome.why_no_guest, bool(outcome.guests), outcome.throughput)
 

@@ -43,7 +43,8 @@ megatron:
   neighbors_share_host: true
   virtual_stages: 4
   microbatch_group: 8
-  why_not_in_place: DeepEP across nodes waits for a lost rank when it frees its buffers
+  why_not:
+    in_place: DeepEP across nodes waits for a lost rank when it frees its buffers
   state_bytes: 7872294420480
   guests:
     degrees: [1, 2]

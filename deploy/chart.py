@@ -20,6 +20,7 @@ import yaml
 from deploy.alerts import Thresholds
 from deploy.queries import Jobs
 from deploy.rules import rule_file
+from everstep.elastic.config.earlier_names import OF_GUESTS, OF_MEGATRON
 from everstep.trainer.config.earlier_releases import NEVER_USED, RETIRED
 from everstep.trainer.config.schema import json_schema
 
@@ -69,6 +70,8 @@ def schema() -> dict[str, Any]:
     for section, names in (*NEVER_USED.items(), *RETIRED.items()):
         definition = job["properties"][section]["$ref"].rpartition("/")[2]
         definitions[definition]["properties"] |= {name: {"deprecated": True} for name in names}
+    for definition, reasons in ("MegatronConfig", OF_MEGATRON), ("GuestsConfig", OF_GUESTS):
+        definitions[definition]["properties"] |= {name: {"deprecated": True} for name in reasons}
     # Helm reads an unquoted 1e-5 as a number, which the chart turns back into a string.
     words = {"items": {"type": ["string", "number"]}}
     definitions["ScriptConfig"]["properties"]["arguments"] |= words

@@ -68,16 +68,17 @@ def _reduction(case: Case, checkout: Path) -> Reduction:
     config = _with_a_group_to_lose(yaml.safe_load(dry_run.said[dry_run.said.index("\njob: ") :]))
     devices = cluster_devices(config)
     outcome = outcome_of_loss(job_shape(config), devices, devices[:1])
+    why_not = config.megatron.why_not
     if isinstance(outcome, NoPlan):
-        return Reduction(NO_GUEST, config.megatron.why_not_fewer or outcome.reason)
+        return Reduction(NO_GUEST, why_not.fewer_replicas or outcome.reason)
     tensor, guests = config.parallel.tensor, config.megatron.guests
     if not outcome.guests:
-        return Reduction(NO_GUEST, guests.why_not or outcome.why_no_guest or _WHOLE_CONTEXT)
+        return Reduction(NO_GUEST, why_not.guests or outcome.why_no_guest or _WHOLE_CONTEXT)
     guest = outcome.guests[0]
     lacks_one = guest.replicas * guest.degree >= tensor * config.megatron.replicas_together - 1
     if lacks_one or tensor - 1 in guests.degrees:
         return Reduction(CLOSE)
-    return Reduction(SMALLER, guests.why_no_other_degrees or _WHOLE_CONTEXT)
+    return Reduction(SMALLER, why_not.other_degrees or _WHOLE_CONTEXT)
 
 
 def _with_a_group_to_lose(job: dict[str, Any]) -> RunConfig:

@@ -14,7 +14,8 @@ megatron:
   neighbors_share_host: false
   virtual_stages: 4
   microbatch_group: 4
-  why_not_in_place: Bridge chooses the GPU for NCCL EP before CUDA starts, unlike for alltoall
+  why_not:
+    in_place: Bridge chooses the GPU for NCCL EP before CUDA starts, unlike for alltoall
   cuda_graphs: full_size_only
   state_bytes: 2624098140160
   guests:

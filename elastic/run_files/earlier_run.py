@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from everstep.elastic.checkpoint.retries import is_transient
+from everstep.elastic.config.earlier_names import with_reason_map
 from everstep.elastic.config.yaml_file import YamlRefused, read_yaml
 from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry, SnapshotWrittenEntry
@@ -168,7 +169,7 @@ def _read_config(run_dir: Path) -> Mapping[str, Any]:
         return {}
     if not (isinstance(found, dict) and is_ours(run_dir, INPUTS[0])):
         return {}
-    found = revealed(found, run_dir)
+    found = with_reason_map(revealed(found, run_dir))
     if found.get("megatron", {}).get("error_with_hooks"):
         journal = read_brief_journal(run_dir)
         if journal.finish is not None and journal.finish.outcome in ("halted", "failed"):
@@ -189,7 +190,7 @@ def before_attempt(config: Mapping[str, Any], journal: BriefJournal) -> dict[str
             *sections, key = name.split(".")
             reduce(getitem, sections, restored)[key] = old
         if not restored["megatron"]["error_with_hooks"]:
-            return restored
+            return with_reason_map(restored)
     return None
 
 

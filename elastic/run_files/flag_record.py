@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from everstep.elastic.config.command_line import differences, with_changes
+from everstep.elastic.config.earlier_names import with_present_names
 from everstep.elastic.config.log_names import is_log_name, train_alike
 from everstep.elastic.planning.protection import has_hooks
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -125,7 +126,8 @@ class FlagRecord:
     def _completed(self, update: Mapping[str, Any]) -> Mapping[str, Any]:
         """Add what the launches tell of the replaced values, which older releases did not store."""
         known = {name: self._launch[name] for name in update["settings"] if name in self._launch}
-        return {**update, "replaced": {**known, **update.get("replaced", {})}}
+        replaced = with_present_names({**known, **update.get("replaced", {})})
+        return {**update, "settings": with_present_names(update["settings"]), "replaced": replaced}
 
     @property
     def _now(self) -> Mapping[str, Any]:
@@ -202,6 +204,8 @@ def operating_in(entries: Iterable[JournalEntry]) -> Mapping[str, Any]:
 def dotted(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings in a job's sections by their dotted names."""
     sections = {name: it for name, it in config.items() if isinstance(it, Mapping)}
+    # An update changes each reason on its own.
+    sections["megatron.why_not"] = sections.get("megatron", {}).get("why_not", {})
     return {f"{name}.{key}": value for name, it in sections.items() for key, value in it.items()}
 
 

@@ -330,12 +330,13 @@ class JobStats:
     def _obstacles_now(self) -> Obstacles | None:
         if (first := self.obstacles) is None:
             return None
+        why_not_fewer = self.updated.get("megatron.why_not.fewer_replicas", first.fewer_replicas)
+        has_other_guests = self.updated.keys() & {"megatron.guests", "megatron.why_not.guests"}
         return replace(
             first,
             snapshots=self.why_no_snapshots or first.snapshots,
-            fewer_replicas=self.updated.get("megatron.why_not_fewer", first.fewer_replicas) or "",
-            reduced_tp=self.why_no_guests
-            or ("" if "megatron.guests" in self.updated else first.reduced_tp),
+            fewer_replicas=why_not_fewer or "",
+            reduced_tp=self.why_no_guests or ("" if has_other_guests else first.reduced_tp),
         )
 
     def add(self, entry: JournalEntry | StepLine) -> None:

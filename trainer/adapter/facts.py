@@ -71,6 +71,7 @@ def facts_of(
     train = _train(args, notes)
     tensor = args.tensor_model_parallel_size
     pipeline = args.pipeline_model_parallel_size
+    reasons = _reasons(args)
     settings: dict[str, dict[str, Any]] = {
         "script": {"world_size": args.world_size},
         "parallel": {
@@ -78,13 +79,14 @@ def facts_of(
             "pipeline": pipeline,
             "replicas": args.world_size // (tensor * pipeline),
         },
-        "megatron": _megatron(args, script),
+        "megatron": _megatron(args, script, has_guests=not reasons["guests"]),
         "train": train,
         "checkpoint": _checkpoint(args, train["steps"], notes),
     }
-    add_grids(settings, args, grids)
-    if why := _why_not_in_place(args, script, execs) or torch_lacks:
-        settings["megatron"]["why_not_in_place"] = why
+    reasons["in_place"] = _why_not_in_place(args, script, execs) or torch_lacks
+    add_grids(settings, reasons, args, grids)
+    if reasons := {feature: why for feature, why in reasons.items() if why}:
+        settings["megatron"]["why_not"] = reasons
     return Facts(settings, notes)
 
 
@@ -197,16 +199,36 @@ def _checkpoint(args: Namespace, steps: int, notes: list[str]) -> dict[str, Any]
     }
 
 
-def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
+def _reasons(args: Namespace) -> dict[str, str]:
+    """Return why the flags rule out each feature of `megatron.why_not`, or "" if they do not."""
+    has_mtp = bool(getattr(args, "mtp_num_layers", None))
+    lacking = features.why_not_fewer(args, has_experts=bool(args.num_experts), has_mtp=has_mtp)
+    unreadable = features.why_no_snapshots(args, has_fsdp=args.use_megatron_fsdp)
+    lacking_for_guests = features.why_no_guests(args) or features.why_no_padding(args)
+    reasons = {
+        "snapshots": why_no_snapshots(args) or unreadable,
+        "fewer_replicas": why_not(args) or lacking,
+        "batch_tolerance": why_exact_batch(args) or features.why_exact_batch(),
+        "recomputation": why_no_recomputation(args),
+        "skips": skips.why_no_skips(args),
+        "guests": guest_limits.why_no_guests(args) or lacking_for_guests,
+    }
+    if checkpoint_flags.trains_nothing(vars(args)):
+        reasons["snapshots"] = checkpoint_flags.TRAINS_NOTHING
+    if not reasons["guests"]:
+        _, reasons["other_degrees"] = guest_limits.degrees_of(args)
+        if args.pipeline_model_parallel_size > 1:
+            reasons["fewer_stages"] = guest_limits.why_same_stages(args)
+    return reasons
+
+
+def _megatron(args: Namespace, script: Script, *, has_guests: bool) -> dict[str, Any]:
     context = args.context_parallel_size
     stages = args.pipeline_model_parallel_size
     chunks = args.virtual_pipeline_model_parallel_size if stages > 1 else None
     group = getattr(args, "microbatch_group_size_per_vp_stage", None) or stages
     expert_tensor = args.expert_tensor_parallel_size or args.tensor_model_parallel_size
     expert_sizes = [args.expert_model_parallel_size, expert_tensor]
-    has_mtp = bool(getattr(args, "mtp_num_layers", None))
-    lacking = features.why_not_fewer(args, has_experts=bool(args.num_experts), has_mtp=has_mtp)
-    unreadable = features.why_no_snapshots(args, has_fsdp=args.use_megatron_fsdp)
     found = {
         "bridge": getattr(args, "bridge", None),
         "context": context,
@@ -216,21 +238,14 @@ def _megatron(args: Namespace, script: Script) -> dict[str, Any]:
         **neighbor_settings(args, os.environ),
         "virtual_stages": chunks,
         "microbatch_group": group if chunks else None,
-        "why_not_fewer": why_not(args) or lacking or None,
         "deterministic": getattr(args, "deterministic_mode", False) or None,
-        "why_exact_batch": why_exact_batch(args) or features.why_exact_batch() or None,
-        "why_no_recomputation": why_no_recomputation(args) or None,
         "cuda_graphs": cuda_graphs.kind_of(args),
-        "why_no_skips": skips.why_no_skips(args) or None,
         "skips_count_from": 0 if skips.counts_from() == 0 else None,
-        "why_no_snapshots": why_no_snapshots(args) or unreadable or None,
         "sign_of_trouble": audit.why_not_at_start(args, script.path) or None,
         "state_bytes": _state_bytes(args) or None,
-        "guests": _guests(args),
+        "guests": _guests(args, has_guests),
         "load": _load(args) or None,
     }
-    if checkpoint_flags.trains_nothing(vars(args)):
-        found["why_no_snapshots"] = checkpoint_flags.TRAINS_NOTHING
     return {name: value for name, value in found.items() if value is not None}
 
 
@@ -242,15 +257,12 @@ def _why_not_in_place(args: Namespace, script: Script, execs: int) -> str:
     return why_not_in_place(args)
 
 
-def _guests(args: Namespace) -> dict[str, Any]:
-    lacking = features.why_no_guests(args) or features.why_no_padding(args)
-    found: dict[str, Any] = {"why_not": guest_limits.why_no_guests(args) or lacking}
-    if not found["why_not"]:
-        found["degrees"], found["why_no_other_degrees"] = guest_limits.degrees_of(args)
+def _guests(args: Namespace, are_possible: bool) -> dict[str, Any]:
+    found: dict[str, Any] = {}
+    if are_possible:
+        found["degrees"], _ = guest_limits.degrees_of(args)
         random = (name for name in RANDOM_SETTINGS if getattr(args, name, None))
         found["random_flag"] = next((f"--{name.replace('_', '-')}" for name in random), "")
-        if args.pipeline_model_parallel_size > 1:
-            found["why_same_stages"] = guest_limits.why_same_stages(args)
     found["model"] = model_sizes(args)
     return {name: value for name, value in found.items() if value}
 

@@ -23,18 +23,21 @@ def of_language_model(args: Namespace, grids: Grids) -> Namespace:
     return Namespace(**vars(args) | {"world_size": next(sizes, args.world_size)})
 
 
-def add_grids(settings: dict[str, Any], args: Namespace, grids: Grids) -> None:
-    """Adjust `settings`, derived from the language model's flags, to all MIMO modules' layouts."""
+def add_grids(
+    settings: dict[str, Any], reasons: dict[str, str], args: Namespace, grids: Grids
+) -> None:
+    """Adjust the `settings` and `reasons` of the language model's flags to all MIMO modules."""
     if not grids.all:
         return
     megatron = settings["megatron"]
     modules = grids.modules
-    megatron["guests"] = {"why_not": "the modules of a MIMO model have grids of their own"}
-    for name in "why_exact_batch", "why_no_skips":
-        megatron[name] = "the modules of a MIMO model have their own data loaders"
-    megatron.pop("why_not_fewer", None)
-    if why := grids.why_not_fewer(args) or features.why_not_fewer(args, is_mimo=True):
-        megatron["why_not_fewer"] = why
+    del megatron["guests"]
+    reasons["guests"] = "the modules of a MIMO model have grids of their own"
+    reasons["other_degrees"] = reasons["fewer_stages"] = ""
+    for feature in "batch_tolerance", "skips":
+        reasons[feature] = "the modules of a MIMO model have their own data loaders"
+    why_not_fewer = grids.why_not_fewer(args) or features.why_not_fewer(args, is_mimo=True)
+    reasons["fewer_replicas"] = why_not_fewer
     if not modules:
         tensor = args.tensor_model_parallel_size
         together = lcm(megatron["replicas_together"] * tensor, grids.ranks_together)

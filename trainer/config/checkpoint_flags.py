@@ -82,9 +82,9 @@ FLAGS: Final = {
 """Where Megatron-LM has `no_load_optim` and the like, Bridge sets `load_optim` to False."""
 
 TRAINS_NOTHING: Final = "the command only evaluates or converts a checkpoint"
-"""The `megatron.why_no_snapshots` of such a command."""
+"""The `megatron.why_not.snapshots` of such a command."""
 ENDS_EARLY: Final = "the script ended without calling pretrain"
-"""The beginning of `megatron.why_no_hooks` for a script that exits with 0, as on a stop file."""
+"""The beginning of `megatron.why_not.hooks` for a script that exits with 0, as on a stop file."""
 SAVE: Final = "SAVE"
 """Stands for a --load that is the run's --save, which may be moved or have several names."""
 

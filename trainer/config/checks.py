@@ -75,7 +75,7 @@ def _resume_problems(config: RunSettings) -> Iterator[str]:
 def _skip_problems(config: RunSettings) -> Iterator[str]:
     policy = config.rerun.on_correct_result
     megatron = config.megatron
-    if why := megatron.why_no_hooks or megatron.why_no_skips:
+    if why := megatron.why_no_hooks or megatron.why_not.skips:
         problem = f"everstep cannot skip this script's iterations, because {why}."
         if config.data.leave_out:
             yield f"data.leave_out: {problem} Remove the setting."
@@ -92,7 +92,7 @@ def _skip_problems(config: RunSettings) -> Iterator[str]:
 
 def ignored_tolerance(config: RunSettings) -> str:
     """Return a warning if the job has a batch tolerance that its script rules out, or ""."""
-    why = config.megatron.why_not_fewer or config.megatron.why_exact_batch
+    why = config.megatron.why_not.fewer_replicas or config.megatron.why_not.batch_tolerance
     if not (why and config.train.batch_tolerance):
         return ""
     return f"WARNING: train.batch_tolerance has no effect, because {why}."

@@ -9,6 +9,7 @@ import shlex
 from collections.abc import Collection, Mapping
 from typing import Any, Final
 
+from everstep.elastic.config.earlier_names import with_reason_map
 from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.config.schema import schema_at
 
@@ -48,7 +49,7 @@ def needs_migration(subject: str, run: object = "RUN") -> str:
 
 def upgraded(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return a Megatron job's settings as this release would have written them."""
-    tree = dict(settings)
+    tree = with_reason_map(settings)
     if "sdc" in tree and "adam_beta1" in tree.get("train", ()):
         # 0.4 and 0.5 stored every setting of the frozen loop.
         tree = {name: _known(name, value) for name, value in tree.items() if name != "sdc"}

@@ -11,7 +11,7 @@ from everstep.elastic.config.base import CONTROL_CHARACTERS, LONGEST_TEXT, MAX_S
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
 from everstep.trainer.config.from_flags import is_fact
-from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.config.megatron import is_same_folder, reason_in
 from everstep.trainer.config.run import RunConfig
 
 Sections = dict[str, dict[str, Any]]
@@ -32,10 +32,8 @@ def facts_without_hooks(
 
     If its --save is known, `resumes` says whether the command loads the newest checkpoint there.
     """
-    megatron: dict[str, Any] = {
-        "why_no_hooks": _as_setting(why),
-        "why_not_fewer": "everstep only restarts its command",
-    }
+    why_not = {"hooks": _as_setting(why), "fewer_replicas": "everstep only restarts its command"}
+    megatron: dict[str, Any] = {"why_not": why_not}
     if save:
         megatron |= {"plain_save": save, "resumes_by_itself": resumes}
     return {
@@ -88,7 +86,7 @@ def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
     for section, names in facts_in(settings).items():
         for name in names:
             del settings[section][name]
-    if facts["megatron"].get("why_no_hooks") and source != "read":
+    if reason_in(facts, "hooks") and source != "read":
         for section, name in _NEED_HOOKS:
             del settings[section][name]
     settings = merged(settings, facts)
@@ -141,7 +139,7 @@ def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> Ru
         return config
     # The batch may not suit another number of GPUs.
     with suppress(ConfigError):
-        if why := earlier["megatron"].get("why_no_hooks"):
+        if why := reason_in(earlier, "hooks"):
             return _without_hooks(config, why, "earlier_ranks")
         if facts := facts_for_size(earlier, config.parallel.devices):
             return with_facts(config, facts, "earlier_ranks")

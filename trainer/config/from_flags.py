@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import reduce
+from operator import getitem
 from typing import Final
 
 from everstep.trainer.config.sections import RunSettings
@@ -25,8 +27,8 @@ FROM_FLAGS: Final = {
     "megatron.virtual_stages": "the script's flags for virtual pipeline stages",
     "megatron.microbatch_group": "--microbatch-group-size-per-virtual-pipeline-stage",
     "megatron.modules": "the grids that the script builds",
-    "megatron.why_not_fewer": "the script's flags",
-    "megatron.why_no_snapshots": "the script's flags",
+    "megatron.why_not.fewer_replicas": "the script's flags",
+    "megatron.why_not.snapshots": "the script's flags",
     "megatron.load": "--load, the flags that go with it, and the working directory",
 }
 """The settings that are derived from the script's flags, each with its source."""
@@ -53,8 +55,8 @@ def disagreements(config: RunSettings, of_flags: RunSettings) -> Iterator[str]:
             "job file again with `everstep megatron --dry-run`."
         )
         return
-    why = of_flags.megatron.why_exact_batch
-    if why and config.train.batch_tolerance and not config.megatron.why_exact_batch:
+    why = of_flags.megatron.why_not.batch_tolerance
+    if why and config.train.batch_tolerance and not config.megatron.why_not.batch_tolerance:
         yield f"train.batch_tolerance: Set it to 0, because {why}."
     needed = of_flags.megatron.neighbors
     if needed and (not config.megatron.neighbors or config.megatron.neighbors % needed):
@@ -64,10 +66,11 @@ def disagreements(config: RunSettings, of_flags: RunSettings) -> Iterator[str]:
             "the job file again with `everstep megatron --dry-run`."
         )
     for name, source in FROM_FLAGS.items():
-        section, setting = name.split(".")
-        given, meant = (getattr(job, section).model_dump()[setting] for job in (config, of_flags))
+        given, meant = (
+            reduce(getitem, name.split("."), job.model_dump()) for job in (config, of_flags)
+        )
         # Another version of everstep may word a reason differently, or no longer have it.
-        if given != meant and not (setting.startswith("why_") and given):
+        if given != meant and not (name.startswith("megatron.why_not.") and given):
             yield (
                 f"{name}: The value is {given}, but it follows from {source}, and would be "
                 f"{meant}. Change the command line instead, and generate the job file again with "

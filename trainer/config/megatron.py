@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from typing import Annotated, Literal, Self
+from collections.abc import Mapping
+from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, model_validator
 
@@ -158,18 +159,9 @@ class GuestsConfig(Settings):
     with the lost GPU's experts spread over its other GPUs (docs/reduced-tp.md).
     """
 
-    why_not: Text | None = None
-    """Reason why a replica that lost a GPU cannot keep running on its other GPUs as a guest replica
-    (docs/reduced-tp.md), or null if it can. `everstep megatron` derives it from the script's flags.
-    """
     degrees: tuple[Annotated[int, Field(ge=1, le=1000)], ...] = Field(default=(), max_length=1000)
     """TP degrees at which a replica that lost a GPU may keep running, as a guest replica. If the
     list is empty, no replica keeps running after it loses a GPU."""
-    why_no_other_degrees: Text | None = None
-    """Reason why a replica that lost a GPU cannot keep running at TP degrees other than
-    megatron.guests.degrees."""
-    why_same_stages: Text | None = None
-    """Reason why a guest cannot have fewer pipeline stages than the job, or null if it can."""
     random_flag: Text | None = None
     """A flag, such as `--hidden-dropout`, whose random numbers differ in a guest, or null."""
     model: ModelSizesConfig | None = None
@@ -195,6 +187,27 @@ class ModuleConfig(Settings):
     together: int = Field(ge=1, le=MAX_DEVICES)
     """Number of the module's replicas that are dropped together after a failure, so that its
     expert-parallel groups stay complete."""
+
+
+class WhyNot(Settings):
+    """The reason why a job lacks each feature, or null if it has the feature."""
+
+    hooks: Text | None = None
+    snapshots: Text | None = None
+    in_place: Text | None = None
+    fewer_replicas: Text | None = None
+    batch_tolerance: Text | None = None
+    recomputation: Text | None = None
+    skips: Text | None = None
+    guests: Text | None = None
+    other_degrees: Text | None = None
+    fewer_stages: Text | None = None
+
+
+def reason_in(settings: Mapping[str, Any], feature: str) -> str:
+    """Return the reason for a feature of `WhyNot` in a job's unvalidated settings, or ""."""
+    assert feature in WhyNot.model_fields
+    return settings.get("megatron", {}).get("why_not", {}).get(feature) or ""
 
 
 class MegatronConfig(Settings):
@@ -289,35 +302,24 @@ class MegatronConfig(Settings):
     modules: tuple[ModuleConfig, ...] = Field(default=(), max_length=100)
     """Modules of a multimodal (MIMO) model that have their own GPUs, in rank order. In all other
     settings, each GPU of such a job counts as one replica (docs/workloads.md)."""
-    why_no_hooks: Text | None = None
-    """Reason why everstep cannot follow the script's steps, or null if it can. With a reason, the
-    command runs untouched, and is restarted after a failure."""
+    why_not: WhyNot = Field(default=WhyNot())
+    """A map from each feature that the job lacks to the reason. Without `hooks`, everstep cannot
+    follow the script's steps, so the command runs untouched and is restarted after a failure.
+
+    The other features are in-memory `snapshots`, recovery `in_place`, running on `fewer_replicas`,
+    a `batch_tolerance`, added `recomputation`, `skips` of iterations, and `guests` (replicas at
+    reduced TP). Guests may also lack `other_degrees` than megatron.guests.degrees, or
+    `fewer_stages` than the job has."""
     error_with_hooks: Text | None = None
     """Error that kept coming back, and for which this launch runs without hooks, or null."""
-    why_not_fewer: Text | None = None
-    """Reason why the job cannot run on fewer replicas, or null if it can. `everstep megatron`
-    derives it from the script's flags."""
-    why_not_in_place: Text | None = None
-    """Reason why every recovery needs new processes, or null if healthy ranks can keep theirs.
-    `everstep megatron` derives it from the script's flags and the installed torch."""
     deterministic: bool = False
     """Whether the script runs with `--deterministic-mode`. Such a job waits for a killed rank's
     successor, because fewer replicas would change the last bits."""
-    why_exact_batch: Text | None = None
-    """Reason why train.batch_tolerance cannot apply to the script, or null if it can."""
-    why_no_recomputation: Text | None = None
-    """Reason why everstep cannot add activation recomputation to fit a layout into memory, or null
-    if it can."""
     cuda_graphs: CudaGraphs | None = None
     """Kind of the script's CUDA graphs, which decides whether a shrunken job keeps them, or null
     if it has none. `everstep megatron` derives it from the script's flags."""
-    why_no_skips: Text | None = None
-    """Reason why the script cannot skip iterations, or null if it can."""
     skips_count_from: int = Field(default=1, ge=0, le=1)
     """Number of the first iteration in `--iterations-to-skip`. It is 0 up to Megatron 0.16."""
-    why_no_snapshots: Text | None = None
-    """Reason why an in-memory snapshot cannot hold the job's state, or null if the script's flags
-    show no obstacle."""
     sign_of_trouble: Text | None = None
     """Reason to suspect that the script's checkpoints keep state that a snapshot would lack. The
     ranks check it again, and take no snapshots while it holds, unless megatron.protection is
@@ -338,6 +340,11 @@ class MegatronConfig(Settings):
     before any start that could overwrite one (docs/launchers.md)."""
 
     @property
+    def why_no_hooks(self) -> str | None:
+        """The reason why the job is only restarted, or None if everstep follows its steps."""
+        return self.why_not.hooks
+
+    @property
     def without_snapshots(self) -> str:
         """The reason why the job takes no in-memory snapshots, or "" if it takes them.
 
@@ -349,16 +356,16 @@ class MegatronConfig(Settings):
     @property
     def never_snapshots(self) -> str:
         """The same, but only if nothing that the ranks observe could change it."""
-        if not (self.snapshots or self.why_no_hooks):
+        if not (self.snapshots or self.why_not.hooks):
             return "megatron.snapshots is false"
-        return self.why_no_hooks or self.why_no_snapshots or ""
+        return self.why_not.hooks or self.why_not.snapshots or ""
 
     @property
     def why_new_processes(self) -> str:
         """The reason why no rank keeps its process through a recovery, as a clause, or ""."""
         if self.recovery == "restart":
             return "megatron.recovery is restart"
-        return self.why_no_hooks or self.why_not_in_place or ""
+        return self.why_not.hooks or self.why_not.in_place or ""
 
     @property
     def may_stay(self) -> bool:

@@ -15,7 +15,7 @@ def why_fixed(config: RunSettings) -> str:
     """
     if config.megatron.modules:
         return "each module of its MIMO model has its own number of replicas"
-    return config.megatron.why_not_fewer or ""
+    return config.megatron.why_not.fewer_replicas or ""
 
 
 def range_problems(config: RunSettings) -> Iterator[str]:

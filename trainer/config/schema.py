@@ -243,7 +243,8 @@ def _settings(section: Schema, prefix: str) -> Iterator[Setting]:
     """Yield the settings of a section and its subsections, with `prefix` before their names."""
     for name, schema in section["properties"].items():
         inner = _resolved(_declared(), schema)
-        if "properties" in inner:
+        # A map, such as megatron.why_not, is one setting, which has a default of its own.
+        if "properties" in inner and "default" not in schema:
             yield from _settings(inner, f"{prefix}{name}.")
         else:
             yield _setting(section, f"{prefix}{name}", schema)
@@ -264,5 +265,7 @@ def _setting(section: Schema, name: str, schema: Schema) -> Setting:
 
 def _written(value: object, schema: Schema) -> str:
     """Format a default as in a job file, followed by its unit."""
+    if isinstance(value, dict):
+        value = {key: inner for key, inner in value.items() if inner is not None}
     text = f"{value:.12g}" if isinstance(value, float) else json.dumps(value).strip('"')
     return (text or '""') + _unit(schema)

@@ -64,7 +64,7 @@ class TrainConfig(Settings):
     field `first_sample`.
 
     A step defers whole microbatches, and other steps are up to this fraction larger to catch up.
-    `everstep update` can change this setting. Some flags rule it out (megatron.why_exact_batch)."""
+    `everstep update` can change this setting. Some flags rule it out (megatron.why_not)."""
     micro_batch_size: int = Field(ge=1, le=MAX_SAMPLES)
     """The script's `--micro-batch-size`."""
     seq_length: int = Field(ge=1, le=100_000_000)

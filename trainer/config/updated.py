@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from functools import reduce
+from operator import getitem
 from typing import Any, Final
 
 from everstep.elastic.config.log_names import renamed_logs, with_log_names
 from everstep.elastic.config.operating import of_section
 from everstep.elastic.protocol.updates import Update
+from everstep.trainer.config.megatron import WhyNot
 from everstep.trainer.config.run import RunConfig
 
 BY_USER: Final = (
@@ -32,15 +35,11 @@ BY_FLAGS: Final = (
     "megatron.microbatch_group",
     "megatron.neighbors",
     "megatron.neighbors_share_host",
-    "megatron.why_not_fewer",
-    "megatron.why_not_in_place",
     "megatron.deterministic",
-    "megatron.why_exact_batch",
-    "megatron.why_no_recomputation",
     "megatron.cuda_graphs",
-    "megatron.why_no_skips",
     "megatron.skips_count_from",
     "megatron.guests",
+    *(f"megatron.why_not.{it}" for it in WhyNot.model_fields if it not in ("hooks", "snapshots")),
 )
 """The settings that follow from the script's flags and that `everstep update` may change, because
 no in-memory snapshot depends on them."""
@@ -48,16 +47,16 @@ no in-memory snapshot depends on them."""
 
 def value_of(config: RunConfig, name: str) -> Any:
     """Return the JSON value of the setting with this dotted name."""
-    section, setting = name.split(".")
-    return getattr(config, section).model_dump(mode="json")[setting]
+    section, *keys = name.split(".")
+    return reduce(getitem, keys, getattr(config, section).model_dump(mode="json"))
 
 
 def with_settings(config: RunConfig, settings: dict[str, Any]) -> RunConfig:
     """Return the configuration with new values, given by dotted names. Raises ValueError."""
     tree = config.model_dump(mode="json")
     for name, value in settings.items():
-        section, setting = name.split(".")
-        tree[section][setting] = value
+        *sections, setting = name.split(".")
+        reduce(getitem, sections, tree)[setting] = value
     # The dump has no password.
     return RunConfig.model_validate(tree | {"store": config.store})
 

@@ -32,7 +32,7 @@ from everstep.trainer.adapter.mimo.feature import MIMO
 from everstep.trainer.adapter.mimo.reading import Grids
 from everstep.trainer.adapter.own_bugs import bug_in
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.config.megatron import is_same_folder, reason_in
 from everstep.trainer.config.script import Script
 from everstep.trainer.config.versions import installed_version
 from everstep.trainer.features.in_place.communicators.c10d import what_torch_lacks
@@ -72,7 +72,7 @@ def read(question: bytes) -> Flags:
         second, more = outcome_of(
             lambda process: _Read(script, gpu, process, has_gpu=False).run(*folders)
         )
-        has_hooks = isinstance(second, Flags) and "why_no_hooks" not in second.settings["megatron"]
+        has_hooks = isinstance(second, Flags) and not reason_in(second.settings, "hooks")
         outcome = second if has_hooks else outcome.answer
         left += more
     if isinstance(outcome, InputRefused):

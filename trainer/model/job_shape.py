@@ -39,9 +39,9 @@ def job_shape(config: RunConfig) -> JobShape:
     together = megatron.replicas_together
     fewest = -(-parallel.min_replicas // together) * together
     why = ""
-    if megatron.why_not_fewer:
+    if megatron.why_not.fewer_replicas:
         fewest = parallel.replicas
-        why = megatron.why_not_fewer
+        why = megatron.why_not.fewer_replicas
     elif parallel.min_replicas > together:
         why = f"parallel.min_replicas is {parallel.min_replicas}"
     elif together > 1:
@@ -67,8 +67,8 @@ def job_shape(config: RunConfig) -> JobShape:
             adjacent_replicas=megatron.adjacent_replicas,
             neighbors=neighbors,
             neighbors_share_host=share_host,
-            why_exact_batch=megatron.why_exact_batch or "",
-            why_no_recomputation=megatron.why_no_recomputation or "",
+            why_exact_batch=megatron.why_not.batch_tolerance or "",
+            why_no_recomputation=megatron.why_not.recomputation or "",
             cuda_graphs=megatron.cuda_graphs,
             context=megatron.context,
             microbatch_group=megatron.microbatch_group,
@@ -165,7 +165,7 @@ def _why_no_guests(config: RunConfig) -> str:
     megatron = config.megatron
     if megatron.damaged_replicas == "drop":
         return "megatron.damaged_replicas is drop"
-    if why := megatron.guests.why_not or megatron.why_not_fewer:
+    if why := megatron.why_not.guests or megatron.why_not.fewer_replicas:
         return why
     is_wanted = megatron.damaged_replicas == "guest" or megatron.is_trusted
     if (flag := megatron.guests.random_flag) and not is_wanted:
@@ -178,10 +178,11 @@ def _why_no_guests(config: RunConfig) -> str:
 
 def _guest_rules(config: RunConfig) -> GuestRules:
     guests = config.megatron.guests
+    why_not = config.megatron.why_not
     return GuestRules(
         degrees=tuple(degree for degree in guests.degrees if degree <= config.parallel.tensor),
-        why_no_other_degrees=guests.why_no_other_degrees or "",
-        why_same_stages=guests.why_same_stages or "",
+        why_no_other_degrees=why_not.other_degrees or "",
+        why_same_stages=why_not.fewer_stages or "",
         always=config.megatron.damaged_replicas == "guest",
     )
 

@@ -15,10 +15,11 @@ from everstep.trainer.model.job_shape import job_shape
 def obstacles_of(config: RunConfig) -> Obstacles:
     """Return what limits the job's level of protection, as far as its settings show."""
     megatron = config.megatron
+    why_not = megatron.why_not
     rules = job_shape(config).megatron
-    if megatron.why_no_hooks:
-        return Obstacles(hooks=megatron.why_no_hooks)
-    why_not_fewer = megatron.why_not_fewer or ""
+    if why_not.hooks:
+        return Obstacles(hooks=why_not.hooks)
+    why_not_fewer = why_not.fewer_replicas or ""
     if not why_not_fewer and rules.fewest_replicas >= config.parallel.replicas:
         why = rules.why_not_fewer or "the job has a single replica"
         spares = _spares_for_a_gpu(config, rules)
@@ -28,9 +29,9 @@ def obstacles_of(config: RunConfig) -> Obstacles:
     # Expert-parallel replicas can also continue without one of them, at the same TP degree.
     shares_experts = megatron.replicas_together > megatron.context
     guests = megatron.guests
-    may_be_shorter = config.parallel.pipeline > 1 and guests.model and not guests.why_same_stages
+    may_be_shorter = config.parallel.pipeline > 1 and guests.model and not why_not.fewer_stages
     if not (why_no_guests or shares_experts or may_be_shorter) and min(guests.degrees) >= tensor:
-        why_no_guests = guests.why_no_other_degrees or (
+        why_no_guests = why_not.other_degrees or (
             "there is no lower TP degree than 1; use tensor parallelism, if the model needs it"
         )
     return Obstacles("", megatron.without_snapshots, why_not_fewer, why_no_guests)

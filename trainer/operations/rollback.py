@@ -157,7 +157,7 @@ class Rollback:
             )
 
     def _check_skips(self, skips: tuple[Range, ...]) -> None:
-        if skips and (why := self._config.megatron.why_no_skips):
+        if skips and (why := self._config.megatron.why_not.skips):
             raise ValueError(f"--skip: This job cannot skip iterations, because {why}.")
         if skips and (last := skips[-1].stop) > (steps := self._config.train.steps):
             raise ValueError(f"--skip: The run has {steps} iterations, so it cannot skip {last}.")

@@ -29,7 +29,7 @@ from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.base.interruption import Interruption
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
 from everstep.trainer.config.facts import Sections
-from everstep.trainer.config.megatron import LoadConfig, is_same_folder
+from everstep.trainer.config.megatron import LoadConfig, is_same_folder, reason_in
 from everstep.trainer.config.versions import untested_megatron
 from everstep.trainer.features.in_place.communicators.c10d import what_torch_lacks
 from everstep.trainer.features.inputs.before_pretrain import NewOptimizers, UneditedFlags
@@ -118,7 +118,7 @@ class _Confirmation:
             )
         elif differences:
             self._relaunch(Relaunch(f"its ranks have found that {differences}", json.dumps(facts)))
-        elif why := facts["megatron"].get("why_no_snapshots"):
+        elif why := reason_in(facts, "snapshots"):
             self._do_without_snapshots(why)
 
     def _facts(self, args: Namespace) -> Sections:

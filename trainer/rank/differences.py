@@ -16,14 +16,14 @@ from everstep.elastic.checkpoint.paths import path_of
 from everstep.trainer.config.checkpoint_flags import SAVE, TRAINS_NOTHING, load_flags
 from everstep.trainer.config.facts import Sections, facts_in
 from everstep.trainer.config.from_flags import FROM_FLAGS
-from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
+from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder, reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import value_of
 from everstep.trainer.script.save_names import is_renamed
 
 _LAYOUT: Final = ("parallel.tensor", "parallel.pipeline", "megatron.context")
 """What is compared on another number of GPUs, from which a script may work out all else."""
-_WITH_OWN_RULES: Final = re.compile(r"checkpoint\.location|megatron\.(load|why_\w+)")
+_WITH_OWN_RULES: Final = re.compile(r"checkpoint\.location|megatron\.(load|why_not\.\w+)")
 _PATHS: Final = ("--load", "--pretrained-checkpoint")
 
 
@@ -86,7 +86,7 @@ class Comparison:
 
     def differences(self, facts: Sections, in_load: int | None) -> list[str]:
         """Describe where `settled` facts contradict the hint. --load has iteration `in_load`."""
-        if facts["megatron"].get("why_no_snapshots") == TRAINS_NOTHING:
+        if reason_in(facts, "snapshots") == TRAINS_NOTHING:
             # Such a job has nothing to protect, and older job files do not even say what it is.
             return [TRAINS_NOTHING] if self._is_unread and self.hint.checkpoint.is_on else []
         megatron = MegatronConfig.model_validate(facts["megatron"])
@@ -147,10 +147,11 @@ class Comparison:
         hinted = self.hint.megatron
         if real.neighbors and (not hinted.neighbors or hinted.neighbors % real.neighbors):
             yield _difference("megatron.neighbors", real.neighbors, hinted.neighbors)
-        if real.why_not_fewer and not hinted.why_not_fewer:
-            yield real.why_not_fewer.partition("; ")[0]
-        if real.why_exact_batch and self.hint.train.batch_tolerance and not hinted.why_exact_batch:
-            yield real.why_exact_batch.partition("; ")[0]
+        if real.why_not.fewer_replicas and not hinted.why_not.fewer_replicas:
+            yield real.why_not.fewer_replicas.partition("; ")[0]
+        why_exact = real.why_not.batch_tolerance
+        if why_exact and self.hint.train.batch_tolerance and not hinted.why_not.batch_tolerance:
+            yield why_exact.partition("; ")[0]
 
 
 def _has_new_id(hinted: str, real: str) -> bool:

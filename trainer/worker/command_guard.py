@@ -33,7 +33,7 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.config.megatron import is_same_folder
+from everstep.trainer.config.megatron import is_same_folder, reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script
 from everstep.trainer.features.checkpoints.save_files.repeated_saves import Seals, clear_interrupted
@@ -182,5 +182,5 @@ def _read_again(script: Script) -> PlainLoad | None:
     doing = f"checking that {script.path} resumes"
     read = run_in_subprocess(function, question, _Read, doing, script.wrapper)
     if read.has_failed and read.plain_load is None:
-        raise InputRefused(read.settings["megatron"]["why_no_hooks"])
+        raise InputRefused(reason_in(read.settings, "hooks"))
     return read.plain_load

@@ -73,7 +73,8 @@ def train(job, reference, folder, *patches):
         assert len([*record.glob("event-*")]) == len(START.at)
         assert seen["checkpoint", f"saved/iter_{ITERATIONS:07}"] != UNLOADABLE
         assert seen["evaluated samples", 10] == reference["evaluated samples", 10]
-        if yaml.safe_load(summary.with_name("config.yaml").read_text())["megatron"]["why_no_hooks"]:
+        config = yaml.safe_load(summary.with_name("config.yaml").read_text())
+        if config["megatron"]["why_not"]["hooks"]:
             outcome += " without hooks"
         elif any(each["event"] == "waiting_for_devices" for each in journal_of(folder / "job")):
             outcome += " without shrinking"

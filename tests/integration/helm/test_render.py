@@ -108,6 +108,7 @@ def test_the_job_file_of_an_earlier_dry_run_passes_through_the_chart(tmp_path: P
         "script": {"loop": "megatron", "fallback": False},
         "model": {"provider": "__main__:model"},
         "data": {"kind": "script"},
+        "megatron": {"why_no_skips": "it is old", "guests": {"why_same_stages": "it is old"}},
         "checkpoint": {"retry_after_failure": False},
     }
     found = objects(merged(DRY_RUN, {"job": ignored}))

@@ -57,7 +57,7 @@ def test_the_first_process_reaps_orphans_and_ends_by_sigterm_while_it_waits_for_
     script = tmp_path / "train.py"
     script.touch()
     # A script that is only restarted needs no GPU.
-    everstep += ["--set", f"script.path={script}", "--set", "megatron.why_no_hooks=it is empty"]
+    everstep += ["--set", f"script.path={script}", "--set", "megatron.why_not.hooks=it is empty"]
     with socket.socket() as store, socket.socket(socket.AF_UNIX) as listener:
         # A bound socket that does not listen refuses every connection.
         store.bind(("127.0.0.1", 0))

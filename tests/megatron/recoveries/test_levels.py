@@ -55,7 +55,7 @@ def test_a_fork_without_a_name_that_every_job_needs_gets_restarts(tmp_path):
 
 def test_a_script_that_saves_more_is_told_to_register_its_state(tmp_path):
     said = dry_run(tmp_path, WRAPS_SAVING).output
-    assert "protection: restarts" in said and "why_no_hooks" not in said
+    assert "protection: restarts" in said and "why_not" not in said
     assert "To raise it, pass that state to everstep.register_state" in said
 
 

@@ -144,7 +144,7 @@ def test_an_older_bridge_gets_restarts_and_is_told_the_version_that_it_needs(tmp
     run = run_recipe(tmp_path, "checkpoint.load=None", script=script, options="--dry-run").run
     assert run.exit_code == 0 and "Traceback" not in run.output, run.output
     megatron = yaml.safe_load(run.output[run.output.index("#") :])["megatron"]
-    assert "use Megatron Bridge 0.7 or 0.8" in megatron["why_no_hooks"]
+    assert "use Megatron Bridge 0.7 or 0.8" in megatron["why_not"]["hooks"]
     # These keep a restart from overwriting the run's checkpoints.
     assert megatron["plain_save"] == str(tmp_path / "saved")
     assert not megatron.get("resumes_by_itself")

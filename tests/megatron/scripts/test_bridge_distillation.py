@@ -38,4 +38,6 @@ def test_the_dry_run_says_why_it_gets_no_guest(tmp_path):
     given = DISTILL, "model.tensor_model_parallel_size=2"
     run = run_recipe(tmp_path, *given, gpus=4, options="--dry-run").run
     megatron = yaml.safe_load(run.output[run.output.index("#") :])["megatron"]
-    assert "teacher" in megatron["guests"]["why_not"] and "why_not_fewer" not in megatron
+    assert (
+        "teacher" in megatron["why_not"]["guests"] and "fewer_replicas" not in megatron["why_not"]
+    )

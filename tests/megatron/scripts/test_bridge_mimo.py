@@ -92,11 +92,14 @@ def test_the_dry_run_says_why_it_cannot_shrink(tmp_path):
     megatron, said = dry_run(tmp_path, "tensor=2 replicas=2")
     modules = [(it["name"], it["first"], it["replicas"]) for it in megatron["modules"]]
     assert modules == [("language", 0, 2), ("images", 4, 2)]
-    assert "saves and waits" in said and "divides each microbatch" in megatron["why_not_fewer"]
-    assert megatron["guests"]["why_not"]
+    assert (
+        "saves and waits" in said
+        and "divides each microbatch" in megatron["why_not"]["fewer_replicas"]
+    )
+    assert megatron["why_not"]["guests"]
 
 
 @pytest.mark.chaos
 def test_a_recipe_that_bridge_cannot_resume_is_only_restarted(tmp_path):
     megatron, _ = dry_run(tmp_path, "replicas=2 resumes=False")
-    assert "train_state" in megatron["why_no_hooks"]
+    assert "train_state" in megatron["why_not"]["hooks"]

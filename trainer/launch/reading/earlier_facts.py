@@ -10,6 +10,7 @@ from typing import Any
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.trainer.config.errors import InputRefused
+from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.script import code_archive, user_files
 from everstep.trainer.script.libraries import libraries_digest
 
@@ -21,7 +22,7 @@ def settings_that_hold(run_dir: Path) -> Mapping[str, Any]:
     if megatron.get("error_with_hooks"):
         # That error may have been transient.
         return {}
-    has_lost_hooks = megatron.get("why_no_hooks") and megatron.get("facts_from", "read") != "read"
+    has_lost_hooks = reason_in(earlier, "hooks") and megatron.get("facts_from", "read") != "read"
     return {} if has_lost_hooks and not _is_same_code(run_dir, earlier["script"]) else earlier
 
 

@@ -12,6 +12,7 @@ from everstep.elastic.run_files.output import say
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.facts import facts_without_hooks
 from everstep.trainer.config.from_flags import disagreements
+from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.launch.reading.command_form import python_prefix, variables_for_reading
@@ -118,7 +119,7 @@ def keeping_save(
             if not flags.folders:
                 raise
             again = read_flags(script).settings
-        return flags.settings if again["megatron"].get("why_no_hooks") else again
+        return flags.settings if reason_in(again, "hooks") else again
 
     settings = with_first_save(
         script,

@@ -22,6 +22,7 @@ from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.facts import facts_for_size, facts_in
+from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.launch.gpu_count import count_accelerators
@@ -58,7 +59,7 @@ def hint_for_command(
     failure = error or _failure_in(flags)
     if not failure:
         earlier = read_config(run_dir) if run_dir and not may_guess else {}
-        why = earlier.get("megatron", {}).get("why_no_hooks")
+        why = reason_in(earlier, "hooks")
         # The read of the run's first start may have failed by chance.
         return without_hooks(script, why, flags.plain_load) if why else flags
     known_save = flags.own_save or ("" if run_dir else pointed_save(script))
@@ -97,7 +98,7 @@ def _may_hide_run(script: Script, flags: Flags, error: str) -> bool:
     # A command whose read always fails has had its runs here.
     latest = _latest_in_runs(script)
     earlier = read_config(latest) if latest else {}
-    why = earlier.get("megatron", {}).get("why_no_hooks") or ""
+    why = reason_in(earlier, "hooks")
     if why.startswith((_UNREADABLE, failure)):
         return False
     # After an outage of a server or of storage, an earlier read may well have succeeded.
@@ -168,7 +169,7 @@ def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
 
 
 def _failure_in(flags: Flags) -> str:
-    why: str = flags.settings["megatron"].get("why_no_hooks") or ""
+    why = reason_in(flags.settings, "hooks")
     return why.rpartition("; ")[0] if flags.has_failed else ""
 
 
@@ -178,7 +179,7 @@ def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
         return _of_command_line(read, script)
     if earlier.get("megatron", {}).get("error_with_hooks"):
         return _of_command_line(read, script)
-    has_hooks = not earlier.get("megatron", {}).get("why_no_hooks")
+    has_hooks = not reason_in(earlier, "hooks")
     if not has_hooks:
         # A wrong flag may have spoiled the last guess.
         return _of_command_line(read, script) if has_new_arguments(script, run_dir) else None
@@ -191,7 +192,7 @@ def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
         # The command line is newer, but the run would be refused if the script adds to its --save.
         if parsed and (
             parsed.settings["checkpoint"].get("location") == facts["checkpoint"].get("location")
-            or parsed.settings["megatron"].get("why_no_snapshots") == TRAINS_NOTHING
+            or reason_in(parsed.settings, "snapshots") == TRAINS_NOTHING
         ):
             return parsed
     start = code_archive.Start()
@@ -207,7 +208,7 @@ def _of_command_line(read: Read, script: Script) -> Flags | None:
     arguments = code.home, *script.arguments
     with suppress(InputRefused):
         flags = read(replace(script, path=str(_ONLY_PARSES), module=None, arguments=arguments))
-        if not flags.settings["megatron"].get("why_no_hooks"):
+        if not reason_in(flags.settings, "hooks"):
             return flags
     return None
 

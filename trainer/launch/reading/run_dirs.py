@@ -10,6 +10,7 @@ from everstep.elastic.checkpoint.paths import is_in_bucket
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import STEPS, reserved
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, TRAINS_NOTHING
+from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.reading.first_save import run_dir_for
 from everstep.trainer.script.plain_load import save_without_hooks
@@ -42,7 +43,7 @@ def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Pa
 
 def own_run_dir(config: RunConfig, run_dir: Path) -> Path:
     """Return the directory for a job's files. One that will not train leaves a run's alone."""
-    if config.megatron.why_no_snapshots == TRAINS_NOTHING and _may_have_trained(run_dir):
+    if config.megatron.why_not.snapshots == TRAINS_NOTHING and _may_have_trained(run_dir):
         return run_dir / "evaluation"
     if (config.megatron.why_no_hooks or "").startswith(ENDS_EARLY) and _may_have_trained(run_dir):
         return run_dir / "without_training"
@@ -50,7 +51,7 @@ def own_run_dir(config: RunConfig, run_dir: Path) -> Path:
 
 
 def _may_have_trained(run_dir: Path) -> bool:
-    why = read_config(run_dir).get("megatron", {}).get("why_no_hooks")
+    why = reason_in(read_config(run_dir), "hooks")
     # A command without hooks trains unseen.
     return has_steps(run_dir) or bool(why and not why.startswith(ENDS_EARLY))
 

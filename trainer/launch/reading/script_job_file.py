@@ -75,7 +75,7 @@ def dry_run_notes(config: RunConfig) -> Iterator[str]:
         yield warning
     if need := host_memory_need(config, outcomes):
         yield need
-    if config.megatron.why_no_snapshots == TRAINS_NOTHING:
+    if config.megatron.why_not.snapshots == TRAINS_NOTHING:
         return
     if why := config.megatron.without_snapshots:
         yield no_snapshots(why, config.checkpoint.is_on)

@@ -19,7 +19,8 @@ def update_of(
     has_flags = "script.arguments" in changes
     # A complete file also lists what follows from the flags, which the job's check derives again.
     free = (*BY_USER, "script.arguments", *(BY_FLAGS if has_flags else ()))
-    file.refuse_any([name for name in changes if ".".join(name.split(".")[:2]) not in free])
+    prefixes = tuple(f"{name}." for name in free)
+    file.refuse_any([name for name in changes if not f"{name}.".startswith(prefixes)])
     arguments = tuple(file.loaded().script.arguments)
     overrides = tuple(
         f"{name}={json.dumps(_default(running, name) if value is None else value)}"

@@ -30,7 +30,7 @@ from everstep.elastic.run_files.flag_record import ARGUMENTS
 from everstep.elastic.snapshots.checksums import Damaged
 from everstep.elastic.snapshots.files import newest_on_disk, read_header, shard_files
 from everstep.trainer.config.checkpoint_flags import SAVE, just_resumes, load_flags
-from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder
+from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder, reason_in
 from everstep.trainer.config.parallel_sizes import parallel_sizes, unfollowed_changes
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.resuming.case import Case, Command, State, Stored, Tracker
@@ -236,7 +236,7 @@ def why_other_run(earlier: EarlierRun | None, config: RunConfig, run_dir: Path) 
     save = config.checkpoint.location if config.checkpoint.is_on else ""
     location = str(earlier.config["checkpoint"].get("location", ""))
     megatron = earlier.config.get("megatron", {})
-    if megatron.get("why_no_hooks"):
+    if reason_in(earlier.config, "hooks"):
         location = megatron.get("plain_save") or save
     before = location if path_of(location).is_absolute() else ""
     # A run directory inside --save was moved together with the checkpoints.

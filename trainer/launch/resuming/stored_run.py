@@ -10,6 +10,7 @@ from typing import Final
 
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop, needs_migration
+from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.process_role import Role
@@ -68,7 +69,7 @@ def _start_without_hooks(config: RunConfig, run_dir: Path, role: Role) -> Starti
     megatron = config.megatron
     # A job gives up its hooks only where the plain command resumes the run.
     is_meant = megatron.protection == "restarts" or megatron.facts_from != "read"
-    had_none = earlier is not None and earlier.config.get("megatron", {}).get("why_no_hooks")
+    had_none = earlier is not None and reason_in(earlier.config, "hooks")
     if earlier is not None and earlier.committed_steps and not (is_meant or had_none):
         raise NotResumable(
             f"The run in {run_dir} has followed its steps so far, but can now only be "

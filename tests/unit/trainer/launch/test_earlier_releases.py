@@ -2,6 +2,7 @@
 
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -9,9 +10,13 @@ from starting_job import job  # noqa: F401
 from typer.testing import CliRunner
 
 import everstep
+from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
+from everstep.elastic.run_files.flag_record import FlagRecord
 from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import ConfigError, load
+from everstep.trainer.config.megatron import WhyNot
 from everstep.trainer.config.short_job import ShortJob, load_as_written
+from everstep.trainer.config.updated import with_settings
 from everstep.trainer.launch.starting.prepare import RunRefused
 from everstep.trainer.operations.running_job import config_of_run
 
@@ -56,6 +61,27 @@ def test_retired_setting_is_accepted_in_a_file_and_as_an_override(tmp_path, name
     plain = load(written(tmp_path, DRY_RUN))
     assert load(written(tmp_path, DRY_RUN), [f"rerun.{name}=5"]) == plain
     assert load(written(tmp_path, f"{DRY_RUN}rerun: {{{name}: 5}}")) == plain
+
+
+def test_reasons_of_an_earlier_dry_run_are_kept(tmp_path):
+    reasons = "why_not_fewer: a, why_no_skips: null, guests: {why_same_stages: b, degrees: [1]}"
+    megatron = load(written(tmp_path, DRY_RUN.replace("state_bytes: 1000", reasons))).megatron
+    assert megatron.why_not == WhyNot(fewer_replicas="a", fewer_stages="b")
+    assert megatron.guests.degrees == (1,)
+
+
+def test_reasons_of_an_earlier_update_are_kept(tmp_path):
+    launch = load(written(tmp_path, DRY_RUN))
+    settings = launch.model_dump(mode="json")
+    guests = settings["megatron"]["guests"] | {"why_not": None}
+    before = {"megatron.why_not_fewer": None, "megatron.guests": guests}
+    after = {"megatron.why_not_fewer": "a", "megatron.guests": guests | {"why_not": "b"}}
+    record = FlagRecord()
+
+    record.add(Mock(UpdateAppliedEntry, id="u", step=3, settings=after, replaced=before))
+
+    resumed = with_settings(launch, record.kept(record.update, settings, settings))
+    assert resumed.megatron.why_not == WhyNot(fewer_replicas="a", guests="b")
 
 
 def test_job_file_of_an_earlier_dry_run_needs_no_loop(tmp_path):

@@ -61,7 +61,7 @@ def test_a_second_failure_refuses_a_job_that_may_have_a_run(arguments, folder, r
 def test_a_new_unreadable_command_starts_except_in_an_outage():
     has_run("saved2/run", "--save", "saved2")
     for arguments in ("--config", "c.yaml"), ("--save", "saved"):
-        assert hint(*arguments, reads=BUG).settings["megatron"]["why_no_hooks"]
+        assert hint(*arguments, reads=BUG).settings["megatron"]["why_not"]["hooks"]
     with pytest.raises(Inconclusive, match="give --run-dir"):
         hint("--config", "c.yaml")
 
@@ -81,9 +81,9 @@ def test_a_job_that_cannot_miss_its_run_starts_without_hooks():
     assert hint("--save", "saved").own_save
     megatron = hint(run_dir=Path("run")).settings["megatron"]
     has_run("runs/train-20270101-120000", **megatron)
-    assert hint().settings["megatron"]["why_no_hooks"]
+    assert hint().settings["megatron"]["why_not"]["hooks"]
 
 
 def test_a_run_without_hooks_still_knows_its_save():
-    has_run("run", why_no_hooks="it has its own loop", plain_save="/saved")
+    has_run("run", why_not={"hooks": "it has its own loop"}, plain_save="/saved")
     assert hint(run_dir=Path("run")).settings["megatron"]["plain_save"] == "/saved"

@@ -242,7 +242,7 @@ def test_a_failed_attempt_without_hooks_leaves_the_record_as_it_was(run):
     attempt = Relaunch("with everstep's hooks, it fails", error="it fails")
     for _ in range(2):
         assert run.flags(FIRST, relaunch=attempt) == CLEANED
-    assert read_config(run.job.run_dir)["megatron"]["why_no_hooks"], "while it runs"
+    assert read_config(run.job.run_dir)["megatron"]["why_not"]["hooks"], "while it runs"
     run.note("finish", outcome="halted")
     assert read_config(run.job.run_dir) == before
     assert run.changes() == {13: ["--data-path: books forum -> books"]}

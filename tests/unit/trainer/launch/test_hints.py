@@ -67,7 +67,11 @@ def differences(hinted, real, in_load=None, **plan):
         ({}, loads(finetune=True), {"resumes": True}),
         (loads(folder="/a", finetune=True), loads(folder="/b", finetune=True), {"in_load": 4}),
         ({}, {"train": {"global_batch_size": 4}}, {"is_full_size": False}),
-        ({"megatron": {"why_not_fewer": "old words"}}, {"megatron": {"why_not_fewer": "new"}}, {}),
+        (
+            {"megatron": {"why_not": {"fewer_replicas": "old words"}}},
+            {"megatron": {"why_not": {"fewer_replicas": "new"}}},
+            {},
+        ),
     ],
 )
 def test_what_varies_in_a_sound_start_is_no_difference(hinted, real, plan):
@@ -86,7 +90,7 @@ def test_what_varies_in_a_sound_start_is_no_difference(hinted, real, plan):
         (loads(folder="/a"), loads(folder="/a"), {"in_load": 4}, "checkpoint of iteration 4"),
         ({}, loads(step=4), {"resumes": True, "is_guessed": True}, "--ckpt-step is 4"),
         ({}, {"megatron": {"neighbors": 8}}, {}, "megatron.neighbors is 8"),
-        ({}, {"megatron": {"why_not_fewer": "it must not"}}, {}, "it must not"),
+        ({}, {"megatron": {"why_not": {"fewer_replicas": "it must not"}}}, {}, "it must not"),
     ],
 )
 def test_a_wrong_hint_is_named_and_its_correction_is_confirmed(hinted, real, plan, says):

@@ -120,7 +120,7 @@ def test_without_gpus_a_megatron_job_is_told_to_emulate_them(gpus: Any, tmp_path
     gpus(0)
     (problem,) = missing(job(tmp_path / "run"))
     assert problem.endswith("everstep emulate --gpus 4 --")
-    assert missing(job(tmp_path / "run", "megatron.why_no_hooks=it has its own loop")) == []
+    assert missing(job(tmp_path / "run", "megatron.why_not.hooks=it has its own loop")) == []
 
 
 def test_the_limit_of_open_files_is_raised_or_refused(

@@ -53,7 +53,7 @@ def script(source):
 
 
 def finding(source):
-    return read_flags(script(source)).settings["megatron"]["why_no_hooks"]
+    return read_flags(script(source)).settings["megatron"]["why_not"]["hooks"]
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ def machine(tmp_path, monkeypatch):
 
 @pytest.mark.parametrize("setting", ["rerun.on_correct_result=rollback", "data.leave_out=[5]"])
 def test_skips_are_refused_for_a_script_that_cannot_skip(machine, setting):
-    machine.found = {"why_no_skips": "its loop lacks the flag"}
+    machine.found = {"why_not": {"skips": "its loop lacks the flag"}}
     with pytest.raises(ValueError, match=r"cannot skip .* because its loop lacks the flag"):
         machine.written(setting)
 

@@ -713,7 +713,7 @@ def test_a_resume_and_a_recovery_find_a_newer_non_persistent_checkpoint(job, ite
 def test_an_evaluation_has_its_own_run_directory_and_no_save(job):
     job.has_run(100, "checkpoint", outcome="completed")
     job.settings["checkpoint"] = {"every_seconds": None}
-    job.settings["megatron"]["why_no_snapshots"] = TRAINS_NOTHING
+    job.settings["megatron"]["why_not"] = {"snapshots": TRAINS_NOTHING}
     config, run, found = job.prepare(folder=saved(job.save, 100), step=40)
     assert found.iteration == 40
     assert (run.run_dir, run.save) == (job.run_dir / "evaluation", "")
@@ -729,7 +729,7 @@ def test_a_script_that_ends_before_pretrain_leaves_the_run_alone(job):
 
 def test_the_dry_run_of_an_evaluation_does_not_miss_snapshots(job):
     job.settings["checkpoint"] = {"every_seconds": None}
-    job.settings["megatron"]["why_no_snapshots"] = TRAINS_NOTHING
+    job.settings["megatron"]["why_not"] = {"snapshots": TRAINS_NOTHING}
     assert "No snapshots are taken" not in "".join(dry_run_notes(job.config()))
 
 
@@ -858,7 +858,7 @@ def test_deadlines_that_are_left_out_follow_those_that_are_given(job):
         ({}, 1, ""),
         ({"replicas_together": 2}, 2, "span 2 replicas"),
         ({"replicas_together": 2, "min_replicas": 3}, 4, "parallel.min_replicas is 3"),
-        ({"why_not_fewer": "--sft counts padding", "min_replicas": 2}, 4, "--sft"),
+        ({"why_not": {"fewer_replicas": "--sft counts padding"}, "min_replicas": 2}, 4, "--sft"),
     ],
 )
 def test_how_far_a_job_may_shrink(job, section, fewest, why):

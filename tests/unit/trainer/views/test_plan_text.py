@@ -99,7 +99,7 @@ def test_the_dry_run_and_plan_say_the_same_about_memory(plan, tmp_path):
     ("megatron", "why"),
     [
         ({}, "the job file has no megatron.guests.degrees"),
-        ({"guests": {"why_not": "--qk-clip is set"}}, "--qk-clip is set"),
+        ({"why_not": {"guests": "--qk-clip is set"}}, "--qk-clip is set"),
         ({"guests": {"degrees": [1]}, "damaged_replicas": "drop"}, "megatron.damaged_replicas is"),
     ],
 )
@@ -108,7 +108,9 @@ def test_a_job_without_guests_says_why(plan, megatron, why):
 
 
 def test_a_job_that_cannot_shrink_says_why_and_how_long_it_waits(plan):
-    code, text = plan("--fail", "node1/0", why_not_fewer="its data loader is external")
+    code, text = plan(
+        "--fail", "node1/0", why_not={"fewer_replicas": "its data loader is external"}
+    )
     assert code == 3, text
     assert "the job saves and waits: the job needs 8 GPUs and has 7" in text
     assert "loader is external if no GPU returns the job ends as saved after 10 min" in text

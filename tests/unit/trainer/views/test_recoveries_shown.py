@@ -32,5 +32,5 @@ def test_the_last_recovery_is_shown_with_its_counts_reasons_and_times():
 def test_the_dry_run_says_why_ranks_get_new_processes():
     assert "keep their processes" in how_ranks_recover(MegatronConfig())
     assert "because it has graphs" in how_ranks_recover(
-        MegatronConfig(why_not_in_place="it has graphs")
+        MegatronConfig(why_not={"in_place": "it has graphs"})
     )

@@ -118,7 +118,7 @@ def test_a_trace_is_replayed_or_resampled(tmp_path):
 
 
 def test_policy_that_cannot_run_the_job_is_left_out_with_its_reason():
-    found = answer("--set", "megatron.why_exact_batch=it ramps up")
+    found = answer("--set", "megatron.why_not.batch_tolerance=it ramps up")
     assert "megatron-tolerant" not in found["policies"]
     assert found["cannot_run"] == {"megatron-tolerant": "it ramps up"}
 
