@@ -21,7 +21,7 @@ from deploy.alerts import Thresholds
 from deploy.queries import Jobs
 from deploy.rules import rule_file
 from everstep.elastic.config.earlier_names import OF_GUESTS, OF_MEGATRON
-from everstep.trainer.config.earlier_releases import NEVER_USED, RETIRED
+from everstep.trainer.config.earlier_releases import STORED_ONLY
 from everstep.trainer.config.schema import json_schema
 
 CHART = Path(__file__).resolve().parents[1] / "helm" / "everstep"
@@ -67,7 +67,8 @@ def schema() -> dict[str, Any]:
     del job["required"], definitions["TrainConfig"]["required"]
     # The chart fills in script.path from its value `script`.
     del definitions["ScriptConfig"]["required"]
-    for section, names in (*NEVER_USED.items(), *RETIRED.items()):
+    # The job file of an earlier release's --dry-run may have these.
+    for section, names in STORED_ONLY.items():
         definition = job["properties"][section]["$ref"].rpartition("/")[2]
         definitions[definition]["properties"] |= {name: {"deprecated": True} for name in names}
     for definition, reasons in ("MegatronConfig", OF_MEGATRON), ("GuestsConfig", OF_GUESTS):

@@ -18,8 +18,7 @@ INTRODUCTION = """
 # Settings
 
 Your script's flags define the training, and these settings how everstep protects it. Give them
-[with `--set` or in a job file](torchrun.md#settings-and-job-files). An alias is accepted wherever
-the name is.
+[with `--set` or in a job file](torchrun.md#settings-and-job-files).
 """
 FILLED_IN = f"""
 ## {RECORDED}
@@ -53,7 +52,6 @@ def _entry(setting: Setting) -> str:
         allowed = allowed.replace(long, short)
     return blocks(
         f"### `{setting.name}`",
-        f"Alias: `{setting.alias}`" if setting.alias else "",
         prose(setting.meaning),
         f"{default} Allowed: {prose(allowed)}.",
     )

@@ -5,7 +5,6 @@ The public interface is the command `everstep` (also ``python -m everstep``), th
 versions.
 """
 
-from everstep.trainer.script.frozen_train import train as train
 from everstep.trainer.script.registered_state import register_state
 
 __all__ = ["register_state"]

@@ -30,7 +30,6 @@ from everstep.trainer.cli.options import (
     RUN_OR_SAVE,
     TORCHRUN,
     ExistingRun,
-    Loop,
     find_run,
     refuse,
     refusing,
@@ -219,7 +218,6 @@ def show_config(
             "--all", help="List all settings by topic, and then those that everstep fills in."
         ),
     ] = False,
-    loop: Loop = "megatron",
     schema: Annotated[
         bool, typer.Option("--schema", help="Print a JSON Schema for editors instead.")
     ] = False,
@@ -261,9 +259,6 @@ def main() -> None:
     survive_lost_output()
     provide_user_and_home()
     words = sys.argv[1:]
-    if words[:1] == ["script"]:
-        # This command ran scripts on the frozen loop, so say how to migrate.
-        words = ["megatron", "--loop=everstep", "script.py"]
     if TORCHRUN in os.environ and words:
         # torchrun starts one process per GPU, and `run` would start a whole job in each.
         if words[0] == "run":

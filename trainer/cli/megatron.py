@@ -15,7 +15,6 @@ from everstep.elastic.run_files.output import say
 from everstep.trainer.cli.options import (
     TORCHRUN,
     FaultsFile,
-    Loop,
     Overrides,
     Slurm,
     own_allocation,
@@ -93,7 +92,6 @@ def megatron(
     faults: FaultsFile = None,
     run_dir: RunDir = None,
     dry_run: DryRun = False,
-    loop: Loop = "megatron",
     slurm: Slurm = False,
 ) -> None:
     """Run a Megatron-LM or Megatron Bridge script, unchanged, as a fault-tolerant job.

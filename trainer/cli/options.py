@@ -35,20 +35,6 @@ Slurm = Annotated[
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON object.")]
 
 
-def _only_megatron(loop: str) -> str:
-    if loop == "everstep":
-        from everstep.trainer.config.earlier_releases import needs_migration
-
-        refuse(needs_migration("The command asks for the frozen loop"))
-    if loop not in ("auto", "megatron"):
-        refuse(f"--loop {loop}: everstep trains only with Megatron. Remove this option.")
-    return loop
-
-
-Loop = Annotated[str, typer.Option(hidden=True, callback=_only_megatron)]
-"""The option --loop, which has no effect."""
-
-
 def path(text: str) -> Path:
     """Parse a path without typer's look at the file, which may hang before a start can say so."""
     return Path(text)

@@ -71,7 +71,7 @@ def update(
     the job reverted it or ended first.
     """
     from everstep.elastic.protocol.updates import UpdateRequested
-    from everstep.trainer.config.aliases import name_in
+    from everstep.trainer.config.file import name_in
     from everstep.trainer.launch.exit_codes import ExitCode
     from everstep.trainer.operations.running_job import RunningJob
     from everstep.trainer.operations.settings import asked_settings, change_settings

@@ -6,22 +6,21 @@ Up to 0.9, everstep also had a training loop of its own, the frozen loop (docs/r
 from __future__ import annotations
 
 import shlex
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from typing import Any, Final
 
 from everstep.elastic.config.earlier_names import with_reason_map
 from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.config.schema import schema_at
 
-NEVER_USED: Final = {
-    "script": ("fallback", "calls_pretrain"),
+STORED_ONLY: Final = {
+    "script": ("loop", "fallback", "calls_pretrain"),
     "model": ("provider",),
     "data": ("kind",),
     "checkpoint": ("retry_after_failure",),
+    "rerun": ("transients_before_report",),
 }
-"""The settings that were written for a Megatron job, although only the frozen loop read them."""
-RETIRED: Final = {"rerun": ("transients_before_report", "transient_error_threshold")}
-"""The settings that users could choose up to 0.9. They are still accepted, and have no effect."""
+"""The settings that earlier releases wrote for a Megatron job, and that no longer exist."""
 
 
 def is_of_frozen_loop(settings: Mapping[str, Any]) -> bool:
@@ -50,19 +49,16 @@ def needs_migration(subject: str, run: object = "RUN") -> str:
 def upgraded(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return a Megatron job's settings as this release would have written them."""
     tree = with_reason_map(settings)
+    if not (isinstance(script := tree.get("script"), dict) and "world_size" in script):
+        # A user has written these, and is told about the names that are gone.
+        return tree
     if "sdc" in tree and "adam_beta1" in tree.get("train", ()):
         # 0.4 and 0.5 stored every setting of the frozen loop.
         tree = {name: _known(name, value) for name, value in tree.items() if name != "sdc"}
         if tree.get("rerun", {}).get("on_correct_result") == "continue":
             # That was the default, and must not count as the user's choice.
             tree["rerun"]["on_correct_result"] = None
-    return without(NEVER_USED, without(RETIRED, tree))
-
-
-def without(unused: Mapping[str, Collection[str]], settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return nested `settings` without those that `unused` lists by section."""
-    tree = dict(settings)
-    for section, names in unused.items():
+    for section, names in STORED_ONLY.items():
         if isinstance(values := tree.get(section), dict):
             tree[section] = {name: value for name, value in values.items() if name not in names}
     return tree

@@ -33,13 +33,10 @@ from everstep.elastic.config.yaml_file import (
     shown_key,
 )
 from everstep.elastic.run_files.secret_files import revealed
-from everstep.trainer.config.aliases import ALIASES, name_in
 from everstep.trainer.config.earlier_releases import (
-    RETIRED,
     is_of_frozen_loop,
     needs_migration,
     upgraded,
-    without,
 )
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import all_settings, allowed, is_secret, schema_at, types_at
@@ -86,7 +83,7 @@ def explained(source: str) -> Iterator[None]:
         yield
     except ValidationError as error:
         problems = (line for detail in error.errors() for line in _explain(detail))
-        lines = first_problems(map(_with_alias, problems))
+        lines = first_problems(problems)
         # A setting that may be of several types has an error for each of them.
         lines = list(dict.fromkeys([f"{source} cannot be used:", *lines]))
         raise ConfigError("\n".join(lines)) from None
@@ -95,16 +92,20 @@ def explained(source: str) -> Iterator[None]:
 def with_overrides(settings: dict[str, Any], overrides: Sequence[str]) -> dict[str, Any]:
     """Return a copy of `settings` with `overrides`, typed but unvalidated. Raises ConfigError."""
     tree = deepcopy(settings)
-    _resolve_aliases(tree)
     for override in overrides:
         _apply(tree, override)
-    return dict(_meant(without(RETIRED, tree), ()))
+    return dict(_meant(tree, ()))
 
 
 def overridden(overrides: Sequence[str]) -> dict[str, Any]:
     """Return the settings that `overrides` give, by section, unvalidated. Raises ConfigError."""
     tree = with_overrides({}, overrides)
     return {name: section for name, section in tree.items() if isinstance(section, dict)}
+
+
+def name_in(override: str) -> str:
+    """Return the name of the setting in a `section.name=value` override."""
+    return override.partition("=")[0].strip()
 
 
 def merged(settings: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
@@ -143,30 +144,8 @@ def read_settings(path: Path) -> dict[str, Any]:
         )
     if is_of_frozen_loop(tree):
         raise ConfigError(needs_migration(f"{path} is a job file for the frozen loop"))
-    _resolve_aliases(tree)
     # The file may be a run's config.yaml.
     return revealed(upgraded(tree), path.parent)
-
-
-def _resolve_aliases(tree: dict[str, Any]) -> None:
-    """Replace each alias in the nested settings by its canonical name. Raises ConfigError."""
-    for name, alias in ALIASES.items():
-        section, key = name.split(".")
-        other = alias.partition(".")[2]
-        if isinstance(settings := tree.get(section), dict) and other in settings:
-            value = settings.pop(other)
-            first = settings.setdefault(key, value)
-            if _meant(first, (section, key)) != _meant(value, (section, key)):
-                raise ConfigError(
-                    f"{name} ({shown(first)}) and its alias {alias} ({shown(value)}) have "
-                    "different values. Remove one of them."
-                )
-
-
-def _with_alias(problem: str) -> str:
-    """Add the setting's alias to an error, because the user may know only that name."""
-    alias = ALIASES.get(problem.partition(":")[0])
-    return f"{problem} (Alias: {alias})" if alias else problem
 
 
 def _apply(tree: dict[str, Any], override: str) -> None:
@@ -206,8 +185,6 @@ def _apply(tree: dict[str, Any], override: str) -> None:
             )
         node = inner
     node[keys[-1]] = value
-    # The value may be a whole section.
-    _resolve_aliases(tree)
 
 
 def _meant(value: Any, place: tuple[str | int, ...]) -> Any:
@@ -276,7 +253,6 @@ def _instead(place: tuple[str | int, ...]) -> str:
     names = [setting.name for setting in all_settings()]
     section = ".".join(map(str, place[:-1]))
     leaf = str(place[-1]).lstrip("-").replace("-", "_")
-    names += ALIASES.values()
     if not section.startswith("megatron"):
         # `everstep megatron` writes these, so a user is unlikely to mean them.
         names = [name for name in names if not name.startswith("megatron.load.")]

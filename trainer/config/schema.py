@@ -16,7 +16,6 @@ from itertools import groupby
 from typing import Any, Final
 
 from everstep.elastic.config.manual import MANUAL
-from everstep.trainer.config.aliases import ALIASES
 from everstep.trainer.config.from_flags import is_fact
 from everstep.trainer.config.run import RunConfig
 
@@ -66,34 +65,24 @@ class Setting:
     """The documentation of one job file setting: its name, default, allowed values and meaning."""
 
     name: str
-    """The setting's canonical dotted name, not its alias."""
+    """The setting's dotted name."""
     default: str
     allowed: str
     meaning: str
     """The setting's docstring, which may have several paragraphs."""
-    alias: str | None = None
     entries: tuple[Setting, ...] = ()
     """The settings of each entry, if this setting is a list of sections."""
 
 
 @cache
 def _declared() -> dict[str, Any]:
-    """Return the JSON Schema of the settings, without their aliases."""
+    """Return the JSON Schema of the settings."""
     return RunConfig.model_json_schema()
 
 
 def json_schema() -> dict[str, Any]:
-    """Return the JSON Schema of a job file, which accepts aliases too."""
-    root = deepcopy(_declared())
-    for setting in all_settings():
-        *sections, key = setting.name.split(".")
-        properties = root["properties"]
-        for section in sections:
-            properties = _resolved(root, properties[section])["properties"]
-        if alias := setting.alias:
-            description = f"Alias of {setting.name}. {properties[key]['description']}"
-            properties[alias.partition(".")[2]] = properties[key] | {"description": description}
-    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **root}
+    """Return the JSON Schema of a job file."""
+    return {"$schema": "https://json-schema.org/draft/2020-12/schema", **deepcopy(_declared())}
 
 
 def all_settings() -> Iterator[Setting]:
@@ -138,10 +127,9 @@ def describe_all(width: int | None) -> str:
 
 def _lines(setting: Setting, width: int | None) -> list[str]:
     """Return one setting's lines in a list of settings."""
-    alias = f" Alias: {setting.alias}." if setting.alias else ""
     head = f"{setting.name}: {setting.default}"
     meaning = " ".join(setting.meaning.split()).replace("docs/", f"{MANUAL}/")
-    text = f"{meaning}{alias} Allowed: {setting.allowed}."
+    text = f"{meaning} Allowed: {setting.allowed}."
     if width is None:
         return [f"{head}  {text}"]
     # Flags and the entries of a list must not break at their hyphens.
@@ -260,7 +248,7 @@ def _setting(section: Schema, name: str, schema: Schema) -> Setting:
     entry = _resolved(_declared(), schema.get("items", {}))
     entries = tuple(_settings(entry, f"{name}[].")) if "properties" in entry else ()
     meaning = schema["description"]
-    return Setting(name, default, allowed(schema), meaning, ALIASES.get(name), entries)
+    return Setting(name, default, allowed(schema), meaning, entries)
 
 
 def _written(value: object, schema: Schema) -> str:

@@ -165,8 +165,6 @@ class ScriptConfig(Settings):
     world_size: int = Field(default=0, ge=0, le=MAX_DEVICES)
     """World size for which the script's arguments are validated. 0 means the size of one replica.
     """
-    loop: Literal["megatron"] = "megatron"
-    """This setting has no effect, and you can leave it out."""
 
     @model_validator(mode="before")
     @classmethod

@@ -20,9 +20,8 @@ from everstep.elastic.config.differences import differing
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateChecked, UpdateRequested
 from everstep.elastic.run_files.flag_record import CODE_OF, changed_flags
 from everstep.trainer.base.children import Child
-from everstep.trainer.config.aliases import name_in
 from everstep.trainer.config.checkpoint_flags import Treatment, options
-from everstep.trainer.config.file import load_settings
+from everstep.trainer.config.file import load_settings, name_in
 from everstep.trainer.config.from_flags import FROM_FLAGS
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script

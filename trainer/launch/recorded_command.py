@@ -22,7 +22,7 @@ from everstep.elastic.run_files.ownership import check_replaceable
 from everstep.elastic.run_files.redaction import is_harmless
 from everstep.elastic.run_files.run_dir import RESUME_FILE, write_missing
 from everstep.elastic.run_files.secret_files import concealed, files_of, secrets_in
-from everstep.trainer.config.aliases import name_in
+from everstep.trainer.config.file import name_in
 
 FORMAT: Final = 1
 _OF_USER_OR_HOST: Final = re.compile(

@@ -35,6 +35,7 @@ from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import INPUTS
 from everstep.elastic.snapshots import files
 from everstep.elastic.snapshots.checksums import BLOCK_BYTES, Damaged
+from everstep.trainer.config.earlier_releases import is_of_frozen_loop
 from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.model.torch_records import read_records
 
@@ -106,10 +107,12 @@ def save_directory(where: str | Path) -> Path | None:
     """
     path = path_of(where)
     if (path / INPUTS[0]).exists():
-        match read_config(path):
+        if is_of_frozen_loop(settings := read_config(path)):
+            return None
+        match settings:
             case {"megatron": {"plain_save": str(location)}}:
                 return path_of(path, location)
-            case {"script": {"loop": "megatron"}, "checkpoint": {"location": str(location)}}:
+            case {"script": dict(), "checkpoint": {"location": str(location)}}:
                 return path_of(path, location)
         return None
     has_tracker = (path / TRACKER).exists() or (path / TRAIN_STATE).exists()

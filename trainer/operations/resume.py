@@ -37,8 +37,7 @@ from everstep.elastic.run_files.secret_files import (
     revealed,
     revealed_command,
 )
-from everstep.trainer.config.aliases import name_in
-from everstep.trainer.config.file import overridden
+from everstep.trainer.config.file import name_in, overridden
 from everstep.trainer.launch.allocation.batch_script import batch_script
 from everstep.trainer.launch.recorded_command import FORMAT, Command, sets_notify_command
 from everstep.trainer.launch.resuming.kept_settings import SET_ANEW

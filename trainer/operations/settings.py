@@ -19,8 +19,7 @@ from everstep.elastic.protocol.journal.requests import (
 from everstep.elastic.protocol.updates import SettingsRequested, TrialRequested
 from everstep.elastic.run_files.run_dir import put_command_aside
 from everstep.elastic.run_files.secret_files import placeholder_of
-from everstep.trainer.config.aliases import name_in
-from everstep.trainer.config.file import load_settings, overridden
+from everstep.trainer.config.file import load_settings, name_in, overridden
 from everstep.trainer.config.from_flags import FROM_FLAGS
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.schema import schema_at

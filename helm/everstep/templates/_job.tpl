@@ -44,8 +44,7 @@
 {{- $size := dict "nodes" (include "everstep.nodes" . | int) "devices_per_node" (include "everstep.gpusPerNode" . | int) -}}
 {{- $_ := set $job "cluster" (merge ($job.cluster | default dict) $size $waits) -}}
 {{- with .Values.script -}}
-{{- /* `loop` has no effect, but a running job refuses an upgrade that drops a setting. */ -}}
-{{- $script := dict "path" . "loop" "megatron" "arguments" ($.Values.args | default list) -}}
+{{- $script := dict "path" . "arguments" ($.Values.args | default list) -}}
 {{- $_ := set $job "script" (merge $script ($job.script | default dict)) -}}
 {{- end -}}
 {{- if kindIs "slice" (dig "script" "arguments" "" $job) -}}

@@ -36,7 +36,7 @@ def reads(tmp_path, etcd, monkeypatch):
     JOB.write_text(
         f"job: job-{uuid4().hex}\n"
         "cluster: {nodes: 2, devices_per_node: 4}\n"
-        "script: {path: pretrain.py, loop: megatron, arguments: [--lr, 1e-3, --seed, 010]}\n"
+        "script: {path: pretrain.py, arguments: [--lr, 1e-3, --seed, 010]}\n"
         "health: {lease_seconds: 20}\n"
         f"store: {{kind: etcd, endpoints: ['{etcd.endpoint}']}}\n"
     )

@@ -37,7 +37,6 @@ from everstep.trainer.launch.reading.hidden_runs import has_similar_run, named_s
 from everstep.trainer.launch.reading.job_code import final_code, open_script
 from everstep.trainer.launch.reading.last_read import read_unless_known
 from everstep.trainer.launch.reading.source_search import (
-    calls_frozen_train,
     runs_megatron_lm_itself,
 )
 from everstep.trainer.model.in_subprocess import Inconclusive
@@ -157,9 +156,6 @@ def _try_read(read: Read, script: Script) -> tuple[Flags, str]:
     try:
         return read(script), ""
     except Inconclusive as error:
-        code = code_archive.current()
-        if code is not None and calls_frozen_train(code):
-            raise InputRefused(str(error)) from None
         last_line = gist(str(error).strip().splitlines()[-1])
         why = (
             f"{_UNREADABLE} ({last_line}); let it reach pretrain while "

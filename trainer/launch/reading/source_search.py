@@ -20,14 +20,13 @@ _MAY_LEAD_THERE: Final = re.compile(
 )
 _IMPORTS_IT: Final = re.compile(rb"""(import |from |["'])(megatron|everstep)\b""")
 _IMPORT: Final = re.compile(rb"(?:^|[;:])[ \t]*(?:from +(\w+)\S* +import|import +([\w., ]+))", re.M)
-_CALLS_FROZEN_TRAIN: Final = re.compile(rb"\beverstep(\.| import .*)train\b")
 _RUNS_MEGATRON_LM: Final = re.compile(rb"megatron\.training|\brunpy\b")
 _EXECS: Final = re.compile(rb"\bexec[lv]p?e?\(")
 _UNRELATED: Final = sys.stdlib_module_names | {"torch", "numpy"}
 
 
 def may_use_megatron(code: CodeSnapshot) -> bool:
-    """Return whether the script of `code` may call Megatron or `everstep.train`."""
+    """Return whether the script of `code` may call Megatron."""
     own = _own_files(code)
     source = b"\n".join(code.files[path] for path in own.values())
     if _MAY_LEAD_THERE.search(source):
@@ -39,18 +38,10 @@ def may_use_megatron(code: CodeSnapshot) -> bool:
     return b"from ." in code.files[code.entry] or any(map(_may_import_megatron, sorted(packages)))
 
 
-def calls_frozen_train(code: CodeSnapshot) -> bool:
-    """Return whether the script's own files mention `everstep.train`."""
-    return _mentions(code, _CALLS_FROZEN_TRAIN)
-
-
 def runs_megatron_lm_itself(code: CodeSnapshot) -> bool:
     """Return whether the script seems to use Megatron-LM in its own process, where hooks see it."""
-    return _mentions(code, _RUNS_MEGATRON_LM) and not _EXECS.search(code.files[code.entry])
-
-
-def _mentions(code: CodeSnapshot, pattern: re.Pattern[bytes]) -> bool:
-    return any(pattern.search(code.files[path]) for path in _own_files(code).values())
+    mentions_it = any(_RUNS_MEGATRON_LM.search(code.files[it]) for it in _own_files(code).values())
+    return mentions_it and not _EXECS.search(code.files[code.entry])
 
 
 def _own_files(code: CodeSnapshot) -> dict[str, str]:

@@ -76,7 +76,7 @@ def test_setting_that_contradicts_the_flags_is_refused(name):
     assert problem.startswith(f"{name}: ") and FROM_FLAGS[name] in problem
 
 
-@pytest.mark.parametrize("name", [n for n in NAMES if not is_fact(n) and n != "script.loop"])
+@pytest.mark.parametrize("name", [n for n in NAMES if not is_fact(n)])
 def test_users_setting_contradicts_no_flags(name):
     assert not any(disagreements(changed(name), job()))
 

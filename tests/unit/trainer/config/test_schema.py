@@ -60,7 +60,6 @@ def test_the_list_begins_with_the_settings_for_users_under_headings() -> None:
     assert first[0] == "# Nodes, GPUs and spares"
     assert first[first.index("# Prometheus") + 1].startswith("metrics.port: ")
     assert "megatron.snapshots" in "".join(first) and "megatron.state_bytes" not in "".join(first)
-    assert output("--loop", "megatron") == output()
 
 
 def test_a_narrow_terminal_cuts_no_line() -> None:

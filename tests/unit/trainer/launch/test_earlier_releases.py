@@ -9,7 +9,6 @@ import yaml
 from starting_job import job  # noqa: F401
 from typer.testing import CliRunner
 
-import everstep
 from everstep.elastic.protocol.journal.requests import UpdateAppliedEntry
 from everstep.elastic.run_files.flag_record import FlagRecord
 from everstep.trainer.cli.main import app
@@ -56,13 +55,6 @@ def test_job_file_of_an_earlier_dry_run_loads_and_is_still_checked(tmp_path):
         load(written(tmp_path, DRY_RUN.replace("grace_seconds", "grace_second")))
 
 
-@pytest.mark.parametrize("name", ["transients_before_report", "transient_error_threshold"])
-def test_retired_setting_is_accepted_in_a_file_and_as_an_override(tmp_path, name):
-    plain = load(written(tmp_path, DRY_RUN))
-    assert load(written(tmp_path, DRY_RUN), [f"rerun.{name}=5"]) == plain
-    assert load(written(tmp_path, f"{DRY_RUN}rerun: {{{name}: 5}}")) == plain
-
-
 def test_reasons_of_an_earlier_dry_run_are_kept(tmp_path):
     reasons = "why_not_fewer: a, why_no_skips: null, guests: {why_same_stages: b, degrees: [1]}"
     megatron = load(written(tmp_path, DRY_RUN.replace("state_bytes: 1000", reasons))).megatron
@@ -88,9 +80,15 @@ def test_job_file_of_an_earlier_dry_run_needs_no_loop(tmp_path):
     assert load(written(tmp_path, DRY_RUN.replace(" loop: megatron,", ""))).train.steps == 10
 
 
-@pytest.mark.parametrize("loop", [{}, {"loop": "megatron"}])
-def test_short_job_file_needs_no_loop(tmp_path, loop):
-    settings = {"script": {"path": "train.py", **loop}, "model": {"peak_flops": 1e15}}
+def test_a_name_that_only_stored_files_may_have_is_refused_from_a_user(tmp_path):
+    with pytest.raises(ConfigError, match=r"script\.loop: There is no such setting"):
+        load_as_written(written(tmp_path, "script: {path: train.py, loop: megatron}"))
+    with pytest.raises(ConfigError, match=r"script\.loop: There is no such setting"):
+        load(written(tmp_path, DRY_RUN), ["script.loop=megatron"])
+
+
+def test_short_job_file_with_a_model_section_is_not_for_the_frozen_loop(tmp_path):
+    settings = {"script": {"path": "train.py"}, "model": {"peak_flops": 1e15}}
     settings["train"] = {"steps": 5}
     assert isinstance(load_as_written(written(tmp_path, yaml.safe_dump(settings))), ShortJob)
 
@@ -101,17 +99,11 @@ def test_short_job_file_needs_no_loop(tmp_path, loop):
         ["run", RELEASED / "34fa3e2/dense.yaml"],
         ["run", FROZEN_RUN / "config.yaml"],
         ["slurm", RELEASED / "1b928f8/overflows.yaml"],
-        ["megatron", "--loop", "everstep", "train.py"],
     ],
 )
 def test_command_for_the_frozen_loop_is_told_how_to_migrate(words):
     ended = CliRunner().invoke(app, [str(word) for word in words])
     assert ended.exit_code == 2 and EXPORT.format("RUN") in ended.stderr
-
-
-def test_everstep_train_says_how_to_migrate():
-    with pytest.raises(SystemExit, match=EXPORT.format("RUN")):
-        everstep.train(data=list, loss=print, config={})
 
 
 def test_frozen_run_is_not_resumed(job):  # noqa: F811

@@ -39,7 +39,7 @@ def hint(*arguments, reads=OUTAGE, run_dir=None):
 
 def has_run(folder, *arguments, **megatron):
     Path(folder).mkdir(parents=True)
-    script = {"path": "/train.py", "loop": "megatron", "arguments": arguments}
+    script = {"path": "/train.py", "arguments": arguments}
     settings = {"script": script, "megatron": megatron}
     write_settings(Path(folder, "config.yaml"), yaml.safe_dump(settings))
 

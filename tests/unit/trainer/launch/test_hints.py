@@ -14,6 +14,7 @@ from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 from everstep.elastic.store.memory import MemoryStore
+from everstep.trainer.config.earlier_releases import is_of_frozen_loop
 from everstep.trainer.config.facts import (
     facts_in,
     relaunched,
@@ -43,7 +44,7 @@ RAMP = {"train": {"batch_ramp": [{"samples": 4, "steps": 10}]}}
 RELEASED = [
     path
     for path in sorted(Path(__file__).parents[3].glob("released/**/config.yaml"))
-    if yaml.safe_load(path.read_text()).get("script", {}).get("loop") == "megatron"
+    if not is_of_frozen_loop(yaml.safe_load(path.read_text()))
 ]
 
 

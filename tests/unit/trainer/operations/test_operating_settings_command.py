@@ -42,7 +42,7 @@ def asked(*overrides, **operating):
 
 
 def test_operating_settings_are_typed_and_told_from_those_that_restart_the_ranks():
-    given = "rerun.on_inconclusive=exit", "health.data_timeout_seconds=1e3", f"{COMMAND}={PAGER}"
+    given = "rerun.on_undecided=exit", "health.data_timeout_seconds=1e3", f"{COMMAND}={PAGER}"
     assert asked(*given, "megatron.warm_up=script") == {
         "rerun.on_undecided": "exit",
         "health.data_timeout_seconds": 1000.0,
