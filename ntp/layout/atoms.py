@@ -22,7 +22,7 @@ from dataclasses import dataclass
 Axis = str
 """A dimension that tensor parallelism shards, named after its unit, such as the KV group."""
 
-USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
+AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
     "kv_group",
     "mlp_column",
     "vocab_row",
@@ -30,29 +30,23 @@ USUAL_AXES = KV_GROUP, MLP_COLUMN, VOCAB_ROW, EXPERT = (
 )
 
 
-def axis_order(axis: Axis) -> tuple[int, Axis]:
-    """Return the sort key of a sharding axis: built-in axes come first, then others by name."""
-    return (*USUAL_AXES, axis).index(axis), axis
-
-
 @dataclass(frozen=True, slots=True)
 class AtomCounts:
     """The number of sharding units (atoms), such as KV groups, on each axis of a model.
 
-    A built-in axis that the model lacks has 0. `others` lists any additional axes.
+    An axis that the model lacks has 0.
     """
 
     kv_groups: int
     mlp_columns: int
     vocab_rows: int
     experts: int = 0
-    others: tuple[tuple[Axis, int], ...] = ()
 
     @property
     def axes(self) -> tuple[Axis, ...]:
         """The sharding axes on which the model has at least one sharding unit (atom)."""
-        return (*filter(self.of, USUAL_AXES), *dict(self.others))
+        return tuple(filter(self.of, AXES))
 
     def of(self, axis: Axis) -> int:
         """Return the number of sharding units (atoms) on `axis`."""
-        return getattr(self, f"{axis}s") if axis in USUAL_AXES else dict(self.others).get(axis, 0)
+        return getattr(self, f"{axis}s") if axis in AXES else 0

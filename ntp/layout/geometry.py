@@ -9,40 +9,20 @@ sizes differ by at most one atom.
 
 Along the atom dimension, a slot's local tensor is the concatenation of the ranges that it owns. The
 base shard comes first, always as a separate range. The adopted ranges follow in ascending order,
-merged where they touch. Every type here is plain data that validates itself, and
-raises ValueError.
+merged where they touch.
 """
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from itertools import chain, pairwise, product, starmap
-from operator import attrgetter
-from typing import NamedTuple
 
-from everstep.ntp.layout.atoms import USUAL_AXES, AtomCounts, Axis, axis_order
+from everstep.ntp.layout.atoms import AXES, AtomCounts, Axis
 from everstep.ntp.layout.ranges import Range, deal
-
-
-class SlotRef(NamedTuple):
-    """A tensor-parallel slot of one replica. Ordered by replica, then slot."""
-
-    replica: int
-    slot: int
-
-
-AxisBaseShards = tuple[Axis, tuple[Range, ...]]
-"""A sharded axis, and the range of it that each TP rank owns at full TP (its base shard)."""
 
 
 @dataclass(frozen=True, slots=True)
 class AxisShards:
-    """The TP ranks that own the sharding units (atoms) of one axis in one replica.
-
-    Raises ValueError unless every atom is owned exactly once.
-    """
+    """The TP ranks that own the sharding units (atoms) of one axis in one replica."""
 
     axis: Axis
     home: tuple[Range, ...]
@@ -52,84 +32,18 @@ class AxisShards:
     """The ranges that each TP slot owns, in storage order, starting with its range in `home`. A
     slot without a GPU has ()."""
 
-    def __post_init__(self) -> None:
-        if not self.home or len(self.owned) != len(self.home):
-            raise ValueError(
-                f"{self.axis}: There are {len(self.home)} base shards for {len(self.owned)} slots. "
-                "Each slot needs exactly one."
-            )
-        if self.home[0].start != 0 or not _touch(self.home):
-            raise ValueError(
-                f"{self.axis}: The base shards {self.home} must be contiguous from atom 0."
-            )
-        for slot, (home, pieces) in enumerate(zip(self.home, self.owned, strict=True)):
-            if pieces and (pieces[:1] != (home,) or not _ascend(pieces[1:])):
-                raise ValueError(
-                    f"{self.axis}: Slot {slot} owns {pieces}. Its base shard {home} must come "
-                    "first, followed by the adopted ranges, ascending and merged."
-                )
-        everything = sorted(piece for pieces in self.owned for piece in pieces)
-        complete = everything and everything[0].start == 0 and everything[-1].stop == self.atoms
-        if not complete or not _touch(everything):
-            raise ValueError(
-                f"{self.axis}: The ranges {self.owned} must cover atoms 0..{self.atoms} once each."
-            )
-
     @property
     def atoms(self) -> int:
         """The number of sharding units (atoms) on the axis."""
         return self.home[-1].stop
 
-    def holders(self, within: Range) -> tuple[tuple[int, Range], ...]:
-        """Return which TP ranks own the range `within` of sharding units, such as KV groups.
-
-        The result has (TP rank, subrange) pairs, sorted by subrange. Each subrange lies inside a
-        single range of that rank's shard.
-        """
-        found = [
-            (slot, Range(max(piece.start, within.start), min(piece.stop, within.stop)))
-            for slot, pieces in enumerate(self.owned)
-            for piece in pieces
-            if piece.start < within.stop and within.start < piece.stop
-        ]
-        return tuple(sorted(found, key=lambda entry: entry[1].start))
-
-
-def _touch(ranges: Sequence[Range]) -> bool:
-    return [piece.start for piece in ranges[1:]] == [piece.stop for piece in ranges[:-1]]
-
-
-def _ascend(ranges: Sequence[Range]) -> bool:
-    return len(ranges) < 2 or all(first.stop < second.start for first, second in pairwise(ranges))
-
 
 @dataclass(frozen=True, slots=True)
 class ShardMap:
-    """The TP ranks that own the sharding units (atoms) of one replica, for each axis of the model.
-
-    Raises ValueError if there is no axis, or if the axes disagree, repeat or are out of order.
-    """
+    """The TP ranks that own the sharding units (atoms) of one replica, on each axis."""
 
     tp_base: int
     axes: tuple[AxisShards, ...]
-
-    def __post_init__(self) -> None:
-        axes = [shards.axis for shards in self.axes]
-        if not axes or axes != sorted(set(axes), key=axis_order):
-            raise ValueError(
-                f"The axes {axes} must be one or more of {USUAL_AXES} in this order, followed by "
-                "any others sorted by name."
-            )
-        for shards in self.axes:
-            if len(shards.home) != self.tp_base:
-                raise ValueError(
-                    f"{shards.axis} has {len(shards.home)} slots but tp_base is {self.tp_base}."
-                )
-
-    @property
-    def base_shards(self) -> tuple[AxisBaseShards, ...]:
-        """Each sharding axis with its base shards, the ranges that the slots own at full TP."""
-        return tuple((shards.axis, shards.home) for shards in self.axes)
 
     def axis(self, axis: Axis) -> AxisShards:
         """Return the TP ranks' shards on a sharding axis. Raises ValueError if it is unknown."""
@@ -160,23 +74,11 @@ class ShardMap:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaLayout:
-    """The active TP slots of one replica, in ascending order, and the shard that each owns.
-
-    Raises ValueError if an active slot owns no atoms, or a vacant slot owns some.
-    """
+    """The active TP slots of one replica, in ascending order, and the shard that each owns."""
 
     replica: int
     active: tuple[int, ...]
     shards: ShardMap
-
-    def __post_init__(self) -> None:
-        for shards in self.shards.axes:
-            owners = tuple(slot for slot, pieces in enumerate(shards.owned) if pieces)
-            if owners != self.active:
-                raise ValueError(
-                    f"In replica {self.replica}, slots {owners} own atoms of {shards.axis}, but "
-                    f"the active slots are {self.active}."
-                )
 
     @property
     def degree(self) -> int:
@@ -186,51 +88,20 @@ class ReplicaLayout:
 
 @dataclass(frozen=True, slots=True)
 class ParallelLayout:
-    """The layouts of all participating replicas, sorted by replica number, which may have gaps.
-
-    Raises ValueError if there is no replica, a number repeats, or the replicas disagree on the base
-    shards (the shards at full TP).
-    """
+    """The layouts of all participating replicas, sorted by replica number, which may have gaps."""
 
     tp_base: int
     replicas: tuple[ReplicaLayout, ...]
 
-    def __post_init__(self) -> None:
-        numbers = [replica.replica for replica in self.replicas]
-        if not numbers or numbers[0] < 0 or numbers != sorted(set(numbers)):
-            raise ValueError(
-                f"The replicas {numbers} must be one or more non-negative numbers, ascending."
-            )
-        base_shards = self.base_shards
-        # Most replicas share one map: only the others need a comparison.
-        first = self.replicas[0].shards
-        others = [r.shards for r in self.replicas if r.shards is not first]
-        if first.tp_base != self.tp_base or any(
-            shards.base_shards != base_shards for shards in others
-        ):
-            raise ValueError(
-                f"All replicas must have the same base shards for tp_base {self.tp_base}."
-            )
-
-    @property
-    def base_shards(self) -> tuple[AxisBaseShards, ...]:
-        """Each sharding axis with its base shards (those at full TP), which all replicas share."""
-        return self.replicas[0].shards.base_shards
-
     def replica(self, number: int) -> ReplicaLayout:
         """Return the layout of replica `number`. Raises ValueError if there is no such replica."""
-        index = bisect_left(self.replicas, number, key=attrgetter("replica"))
-        if index < len(self.replicas) and self.replicas[index].replica == number:
-            return self.replicas[index]
+        for replica in self.replicas:
+            if replica.replica == number:
+                return replica
         raise ValueError(
             f"There is no replica {number}. The replicas are "
             f"{[replica.replica for replica in self.replicas]}."
         )
-
-    def slots(self) -> tuple[SlotRef, ...]:
-        """Return the active TP slots by replica and slot, the rank order of a pipeline stage."""
-        slots = (product((replica.replica,), replica.active) for replica in self.replicas)
-        return tuple(starmap(SlotRef, chain.from_iterable(slots)))
 
 
 def full_layout(counts: AtomCounts, tp_base: int, replicas: int) -> ParallelLayout:
@@ -242,6 +113,8 @@ def full_layout(counts: AtomCounts, tp_base: int, replicas: int) -> ParallelLayo
     """
     if tp_base < 1 or replicas < 1:
         raise ValueError(f"tp_base {tp_base} and replicas {replicas} must both be at least 1.")
+    if not counts.axes:
+        raise ValueError(f"The model needs atoms on one or more of the axes {AXES}.")
     axes: list[AxisShards] = []
     for axis in counts.axes:
         atoms = counts.of(axis)

@@ -4,6 +4,9 @@ The frozen numbers come from Megatron-LM's branch dev, run once; they are facts 
 change here must not be answered by changing them.
 """
 
+import doctest
+from pathlib import Path
+
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -137,3 +140,9 @@ def test_splits_end_in_the_shares_of_the_reduced_layout(sizes: tuple[int, int, i
 def test_splits_refuse_sizes_that_cut_atoms(sizes: tuple[int, int, int, int], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         ntp_splits(*sizes)
+
+
+def test_the_manuals_example_prints_what_it_shows() -> None:
+    page = Path(__file__).parents[4] / "docs/api.md"
+    failed, attempted = doctest.testfile(str(page), module_relative=False)
+    assert attempted and not failed

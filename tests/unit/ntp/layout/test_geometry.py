@@ -7,16 +7,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from everstep.ntp.layout.atoms import (
+    AXES,
     EXPERT,
     KV_GROUP,
     MLP_COLUMN,
-    USUAL_AXES,
     VOCAB_ROW,
     AtomCounts,
     Axis,
 )
 from everstep.ntp.layout.geometry import (
-    AxisShards,
     ReplicaLayout,
     full_layout,
     reduced,
@@ -70,26 +69,16 @@ def owners(replica: ReplicaLayout, axis: Axis) -> list[int]:
 @PROPERTY
 @given(replicas())
 def test_owned_once_balanced_and_anchored(replica: ReplicaLayout) -> None:
-    for axis, homes in replica.shards.base_shards:
+    for shards in replica.shards.axes:
+        axis, homes = shards.axis, shards.home
         dense = owners(replica, axis)
         sizes = [dense.count(slot) for slot in replica.active]
         assert sorted(set(dense)) == list(replica.active)
         assert max(sizes) - min(sizes) <= 1
         assert sizes == [replica.shards.local_atoms(axis, slot) for slot in replica.active]
         for slot in replica.active:
-            assert replica.shards.owned(axis, slot)[0] == homes[slot]
-
-
-@PROPERTY
-@given(replicas())
-def test_the_holders_of_a_range_own_it_together(replica: ReplicaLayout) -> None:
-    for shards in replica.shards.axes:
-        dense = owners(replica, shards.axis)
-        for home in shards.home:
-            pieces = shards.holders(home)
-            assert merged(piece for _, piece in pieces) == (home,)
-            for slot, piece in pieces:
-                assert set(dense[piece.start : piece.stop]) == {slot}
+            home, *adopted = replica.shards.owned(axis, slot)
+            assert home == homes[slot] and tuple(adopted) == merged(adopted)
 
 
 def test_homes_and_first_loss() -> None:
@@ -115,9 +104,9 @@ def test_user_mistakes_are_named() -> None:
 def test_a_model_has_the_axes_on_which_it_has_atoms() -> None:
     dense = full_layout(AtomCounts(4, 10, 11), 4, 2).replicas[0].shards
     sparse = full_layout(AtomCounts(4, 0, 11, 8), 4, 2).replicas[0].shards
-    assert [shards.axis for shards in dense.axes] == [*USUAL_AXES][:3]
+    assert [shards.axis for shards in dense.axes] == [*AXES][:3]
     assert [shards.axis for shards in sparse.axes] == [KV_GROUP, VOCAB_ROW, EXPERT]
-    assert sparse.base_shards[2] == (EXPERT, tuple(Range(i, i + 2) for i in (0, 2, 4, 6)))
+    assert sparse.axis(EXPERT).home == tuple(Range(i, i + 2) for i in (0, 2, 4, 6))
     assert sparse.owned(MLP_COLUMN, 3) == ()
     assert sparse.local_atoms(MLP_COLUMN, 3) == 0
     with pytest.raises(ValueError, match="has no mlp_column atoms"):
@@ -131,52 +120,3 @@ def test_replicas_are_found_by_number() -> None:
     for number in (0, 2, 8):
         with pytest.raises(ValueError, match=f"no replica {number}"):
             some.replica(number)
-
-
-@pytest.mark.parametrize(
-    "owned",
-    [
-        ((Range(0, 2),), (Range(2, 4),), ()),  # atoms 4, 5 lost
-        ((Range(0, 2), Range(2, 3)), (), (Range(4, 6),)),  # atom 3 lost
-        ((Range(0, 2), Range(3, 4)), (), (Range(4, 6), Range(2, 4))),  # atom 3 twice
-        ((Range(0, 2), Range(4, 6)), (Range(2, 4), Range(4, 5)), ()),  # atom 4 twice
-        ((Range(4, 6), Range(0, 2)), (Range(2, 4),), ()),  # home not first
-        ((Range(0, 2), Range(4, 5), Range(5, 6)), (Range(2, 4),), ()),  # not merged
-        ((Range(0, 2), Range(2, 4)), (), (Range(4, 6), Range(6, 7))),  # beyond the axis
-        ((Range(0, 2),), (Range(2, 4), Range(4, 6))),  # a slot is missing
-    ],
-)
-def test_planted_faults_in_ownership_are_rejected(owned: tuple[tuple[Range, ...], ...]) -> None:
-    home = (Range(0, 2), Range(2, 4), Range(4, 6))
-    with pytest.raises(ValueError, match=r"must cover|must come|needs exactly one"):
-        AxisShards(KV_GROUP, home, owned)
-
-
-@pytest.mark.parametrize(
-    "home",
-    [
-        (Range(1, 2), Range(2, 4)),  # atom 0 has no home
-        (Range(0, 2), Range(3, 4)),  # atom 2 has none
-        (Range(2, 4), Range(0, 2)),  # not in order
-        (Range(0, 3), Range(2, 4)),  # atom 2 has two
-    ],
-)
-def test_homes_are_contiguous(home: tuple[Range, ...]) -> None:
-    with pytest.raises(ValueError, match="contiguous from atom 0"):
-        AxisShards(KV_GROUP, home, tuple((piece,) for piece in home))
-
-
-def test_planted_faults_in_layouts_are_rejected() -> None:
-    layout = full_layout(AtomCounts(6, 6, 6), 3, 2)
-    replica = layout.replicas[0]
-    other = full_layout(AtomCounts(6, 7, 6), 3, 1).replicas[0]
-    with pytest.raises(ValueError, match="active slots are"):
-        replace(replica, active=(0, 1))
-    with pytest.raises(ValueError, match="in this order"):
-        replace(replica.shards, axes=replica.shards.axes[::-1])
-    with pytest.raises(ValueError, match="tp_base"):
-        replace(replica.shards, tp_base=4)
-    with pytest.raises(ValueError, match="ascending"):
-        replace(layout, replicas=layout.replicas[::-1])
-    with pytest.raises(ValueError, match="same base shards"):
-        replace(layout, replicas=(replica, replace(other, replica=1)))
