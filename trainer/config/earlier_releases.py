@@ -49,8 +49,8 @@ def needs_migration(subject: str, run: object = "RUN") -> str:
 def upgraded(settings: Mapping[str, Any]) -> dict[str, Any]:
     """Return a Megatron job's settings as this release would have written them."""
     tree = with_reason_map(settings)
-    if not (isinstance(script := tree.get("script"), dict) and "world_size" in script):
-        # A user has written these, and is told about the names that are gone.
+    if not _is_generated(tree):
+        # A user who writes a name that is gone is told so.
         return tree
     if "sdc" in tree and "adam_beta1" in tree.get("train", ()):
         # 0.4 and 0.5 stored every setting of the frozen loop.
@@ -62,6 +62,14 @@ def upgraded(settings: Mapping[str, Any]) -> dict[str, Any]:
         if isinstance(values := tree.get(section), dict):
             tree[section] = {name: value for name, value in values.items() if name not in names}
     return tree
+
+
+def _is_generated(settings: Mapping[str, Any]) -> bool:
+    """Return whether these are a run's config.yaml, or the job file of --dry-run or the chart."""
+    match settings:
+        case {"script": {"world_size": _}} | {"metrics": {"port": "9400", "agent_port": "9401"}}:
+            return True
+    return False
 
 
 def _known(section: str, values: Any) -> Any:

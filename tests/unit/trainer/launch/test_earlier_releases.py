@@ -87,6 +87,11 @@ def test_a_name_that_only_stored_files_may_have_is_refused_from_a_user(tmp_path)
         load(written(tmp_path, DRY_RUN), ["script.loop=megatron"])
 
 
+def test_job_file_of_an_earlier_chart_loads(tmp_path):
+    text = "script: {path: train.py, loop: megatron}\nmetrics: {agent_port: 9401, port: 9400}"
+    assert isinstance(load_as_written(written(tmp_path, text)), ShortJob)
+
+
 def test_short_job_file_with_a_model_section_is_not_for_the_frozen_loop(tmp_path):
     settings = {"script": {"path": "train.py"}, "model": {"peak_flops": 1e15}}
     settings["train"] = {"steps": 5}
