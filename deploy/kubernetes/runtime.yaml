@@ -34,7 +34,7 @@ spec:
                   securityContext: {runAsNonRoot: true, runAsUser: 10001, runAsGroup: 10001}
                   containers:
                     - name: node
-                      image: everstep:0.10.0-cuda # Use your own image. See docs/kubernetes.md
+                      image: everstep:0.11.0-cuda # Use your own image. See docs/kubernetes.md
                       terminationMessagePolicy: FallbackToLogsOnError
                       command:
                         - everstep

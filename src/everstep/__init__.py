@@ -8,4 +8,4 @@ versions.
 from everstep.trainer.script.registered_state import register_state
 
 __all__ = ["register_state"]
-__version__ = "0.10.0"
+__version__ = "0.11.0"
