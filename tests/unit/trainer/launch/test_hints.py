@@ -13,6 +13,7 @@ from everstep.elastic.protocol.keys import encode, file_key, stop_key
 from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
+from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.store.memory import MemoryStore
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop
 from everstep.trainer.config.facts import (
@@ -102,7 +103,7 @@ def test_a_wrong_hint_is_named_and_its_correction_is_confirmed(hinted, real, pla
 
 @pytest.mark.parametrize("path", RELEASED, ids=lambda path: path.parents[2].name)
 def test_the_facts_of_a_released_run_can_be_taken_over(path):
-    assert with_facts_of(load(path), yaml.safe_load(path.read_text())) == load(path)
+    assert with_facts_of(load(path), read_config(path.parent)) == load(path)
 
 
 def test_a_correction_serves_late_nodes_and_requeues_but_no_other_command():
