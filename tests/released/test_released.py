@@ -3,6 +3,7 @@
 A folder beside this file is named after the commit of a release, and is never rewritten.
 
 - `surface.json` has the names that the release offered for Megatron jobs (see `surface.py`).
+- `dry_run.yaml` is a job file that its `everstep megatron --dry-run` wrote.
 - `megatron_loop` and `megatron_fp8` are runs that `tests/megatron/state/test_released_runs.py`
   resumes.
 - `runs` and `megatron/runs` are runs of the frozen loop. `JOB.steps.jsonl` has the steps that the

@@ -8,6 +8,7 @@ From 0.5.0 (da2bb91) on, the script registers a count of its microbatches. The r
 (4a4ee80) was last launched with --ckpt-step, and only its record of that load keeps the same
 command from going back again. The run of 0.7.0 (c468852) had two nodes under Slurm. The script of
 0.8.0 (5db56e1) also saves a file of its own, which --save and the snapshot have a record of.
+0.10.0 (1068ccc) saved that script's first iteration too, to see what its saves hold.
 """
 
 import shutil
@@ -31,7 +32,16 @@ RUNS = [
 STOCK_SCRIPT = RELEASED / "1b928f8/megatron_loop/pretrain_focal.py"
 """It trains like the later scripts, which stock Megatron cannot run as they import everstep."""
 LOAD_FLAGS = {"4a4ee80": "--ckpt-step 4"}
-MICROBATCHES = {"da2bb91": 20, "4a4ee80": 12, "c468852": 20, "5db56e1": 20, "3f491d9": 20}
+MICROBATCHES = {"4a4ee80": 12} | dict.fromkeys(
+    ("da2bb91", "c468852", "5db56e1", "3f491d9", "1068ccc"), 20
+)
+    "da2bb91": 20,
+    "4a4ee80": 12,
+    "c468852": 20,
+    "5db56e1": 20,
+    "3f491d9": 20,
+    "1068ccc": 20,
+}
 """The registered count at the end: two for each iteration since a checkpoint was last loaded."""
 
 

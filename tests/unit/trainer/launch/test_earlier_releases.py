@@ -56,6 +56,7 @@ def test_job_file_of_an_earlier_dry_run_loads_and_is_still_checked(tmp_path):
 
 
 def test_reasons_of_an_earlier_dry_run_are_kept(tmp_path):
+    assert "cyclic" in load(RELEASED / "1068ccc/dry_run.yaml").megatron.why_not.batch_tolerance
     reasons = "why_not_fewer: a, why_no_skips: null, guests: {why_same_stages: b, degrees: [1]}"
     megatron = load(written(tmp_path, DRY_RUN.replace("state_bytes: 1000", reasons))).megatron
     assert megatron.why_not == WhyNot(fewer_replicas="a", fewer_stages="b")
