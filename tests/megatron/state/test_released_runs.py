@@ -32,9 +32,7 @@ RUNS = [
 STOCK_SCRIPT = RELEASED / "1b928f8/megatron_loop/pretrain_focal.py"
 """It trains like the later scripts, which stock Megatron cannot run as they import everstep."""
 LOAD_FLAGS = {"4a4ee80": "--ckpt-step 4"}
-MICROBATCHES = {"4a4ee80": 12} | dict.fromkeys(
-    ("da2bb91", "c468852", "5db56e1", "3f491d9", "1068ccc"), 20
-)
+MICROBATCHES = {
     "da2bb91": 20,
     "4a4ee80": 12,
     "c468852": 20,
