@@ -21,15 +21,15 @@ kind: JobSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
     kueue.x-k8s.io/queue-name: pretraining
   annotations:
-    everstep/pods: 7d141f5bd09017e5453733794f9e6a82284355599a835172178bc5f5f44dd6fe
+    everstep/pods: e7514c2ab833db5b87150073783172d59b2a95a91a16837f3c587db0986bdbcd
 spec:
   replicatedJobs:
     - name: nodes
@@ -63,8 +63,8 @@ spec:
           template:
             metadata:
               labels:
-                helm.sh/chart: everstep-0.10.0
-                app.kubernetes.io/version: "0.10.0"
+                helm.sh/chart: everstep-0.11.0
+                app.kubernetes.io/version: "0.11.0"
                 app.kubernetes.io/managed-by: Helm
                 app.kubernetes.io/name: everstep
                 app.kubernetes.io/instance: run1
@@ -202,8 +202,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -220,8 +220,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -327,8 +327,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -348,8 +348,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -369,8 +369,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -398,7 +398,6 @@ data:
         --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
         --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
         --save /data/checkpoints --load /data/checkpoints --save-interval 1000
-      loop: megatron
       path: /opt/Megatron-LM/pretrain_gpt.py
     store:
       ca: /etc/everstep-etcd/ca.crt
@@ -414,8 +413,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-failures
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -430,8 +429,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-fleet
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -446,8 +445,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-job
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -462,8 +461,8 @@ kind: ConfigMap
 metadata:
   name: run1-everstep-snapshots
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -478,8 +477,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -505,8 +504,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -520,8 +519,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -535,8 +534,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -548,8 +547,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -561,8 +560,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -633,8 +632,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -646,8 +645,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -660,8 +659,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -674,10 +673,10 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-de6439ab
+  name: run1-upgrade-3d17e815
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -706,8 +705,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.10.0
-        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: 0.11.0
+        helm.sh/chart: everstep-0.11.0
     spec:
       automountServiceAccountToken: true
       containers:
@@ -717,7 +716,7 @@ spec:
         - --image=$(EVERSTEP_IMAGE)
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        - --checksum=17b6a8675845cec26eb57264865c766e25f648672282d00b8232edc88ea8d6ad
+        - --checksum=eff8d92a3bca19e0c7c748c1fe405f4eb6d462a933321219ced370b5045a1446
         command:
         - everstep
         - upgrade

@@ -23,8 +23,8 @@ kind: Service
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -44,8 +44,8 @@ kind: StatefulSet
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -64,8 +64,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -202,8 +202,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -220,8 +220,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -335,8 +335,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -356,8 +356,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -377,8 +377,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -396,8 +396,8 @@ kind: ServiceAccount
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -409,8 +409,8 @@ kind: Role
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -424,8 +424,8 @@ kind: RoleBinding
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -439,10 +439,10 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable.
-  name: run1-etcd-setup-8ad22cd8
+  name: run1-etcd-setup-39650e1e
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -451,8 +451,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -578,8 +578,8 @@ kind: Service
 metadata:
   name: run1-etcd-0
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -598,8 +598,8 @@ kind: Service
 metadata:
   name: run1-etcd-1
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -618,8 +618,8 @@ kind: Service
 metadata:
   name: run1-etcd-2
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -638,8 +638,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -659,8 +659,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -678,8 +678,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -700,8 +700,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -720,8 +720,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -830,8 +830,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -856,7 +856,6 @@ data:
         --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
         --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
         --save /data/checkpoints --load /data/checkpoints --save-interval 1000
-      loop: megatron
       path: /opt/Megatron-LM/pretrain_gpt.py
     store:
       endpoints:
@@ -868,8 +867,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -895,8 +894,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -924,8 +923,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -939,8 +938,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -952,8 +951,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -965,8 +964,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1043,8 +1042,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1056,8 +1055,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1070,8 +1069,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1084,10 +1083,10 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-7ec80f92
+  name: run1-upgrade-b6bd0509
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1116,8 +1115,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.10.0
-        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: 0.11.0
+        helm.sh/chart: everstep-0.11.0
     spec:
       automountServiceAccountToken: true
       containers:
@@ -1128,7 +1127,7 @@ spec:
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
         - --agents=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=agent
-        - --checksum=c0bc1b7d4fb0bb83a9f6ff0408c9a0deaf0a2993a93856970859b7d7c1181268
+        - --checksum=1f52bb9ebfbf2f0f28966060f435acb714549b2a964e99205517325203dbb7c0
         command:
         - everstep
         - upgrade

@@ -23,14 +23,14 @@ kind: Job
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
     app.kubernetes.io/component: agent
   annotations:
-    everstep/pods: d28d18f98ba369b7324cb003353be9ed1efb06b012edfd3a3c80785fa283dcf7
+    everstep/pods: 8ca13b8bc845fda9c6f2adfcb3e0f8ea7375d48156415aa85b4dd77388419473
 spec:
   completionMode: Indexed
   completions: 17
@@ -59,8 +59,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -194,8 +194,8 @@ kind: Deployment
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -212,8 +212,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -327,8 +327,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -348,8 +348,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -369,8 +369,8 @@ kind: PodDisruptionBudget
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -388,8 +388,8 @@ kind: ServiceAccount
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -401,8 +401,8 @@ kind: Role
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -416,8 +416,8 @@ kind: RoleBinding
 metadata:
   name: run1-etcd-setup
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -431,10 +431,10 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable.
-  name: run1-etcd-setup-8ad22cd8
+  name: run1-etcd-setup-39650e1e
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -443,8 +443,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -570,8 +570,8 @@ kind: Service
 metadata:
   name: run1-etcd-0
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -590,8 +590,8 @@ kind: Service
 metadata:
   name: run1-etcd-1
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -610,8 +610,8 @@ kind: Service
 metadata:
   name: run1-etcd-2
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -630,8 +630,8 @@ kind: Service
 metadata:
   name: run1-etcd-ready
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -651,8 +651,8 @@ kind: Service
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -670,8 +670,8 @@ kind: Service
 metadata:
   name: run1-etcd-peers
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -692,8 +692,8 @@ kind: StatefulSet
 metadata:
   name: run1-etcd
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -712,8 +712,8 @@ spec:
   template:
     metadata:
       labels:
-        helm.sh/chart: everstep-0.10.0
-        app.kubernetes.io/version: "0.10.0"
+        helm.sh/chart: everstep-0.11.0
+        app.kubernetes.io/version: "0.11.0"
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
         app.kubernetes.io/instance: run1
@@ -822,8 +822,8 @@ kind: ConfigMap
 metadata:
   name: run1-job
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -858,7 +858,6 @@ data:
         --tokenizer-type HuggingFaceTokenizer --tokenizer-model /data/tokenizer
         --data-path /data/corpus_text_document --split 99,1,0 --eval-interval 1000 --eval-iters 10
         --save /data/checkpoints --load /data/checkpoints --save-interval 1000
-      loop: megatron
       path: /opt/Megatron-LM/pretrain_gpt.py
     store:
       endpoints:
@@ -870,8 +869,8 @@ kind: NetworkPolicy
 metadata:
   name: run1
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -898,8 +897,8 @@ metadata:
   # A ClusterRole has no namespace, so its name includes the release's namespace.
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -912,8 +911,8 @@ kind: ClusterRoleBinding
 metadata:
   name: prod-run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -927,8 +926,8 @@ kind: Role
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -946,8 +945,8 @@ kind: RoleBinding
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -961,8 +960,8 @@ kind: ServiceAccount
 metadata:
   name: run1-controller
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -974,8 +973,8 @@ kind: ServiceAccount
 metadata:
   name: run1-agent
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -987,8 +986,8 @@ kind: Pod
 metadata:
   name: run1-status
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1065,8 +1064,8 @@ kind: ServiceAccount
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1078,8 +1077,8 @@ kind: Role
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1092,8 +1091,8 @@ kind: RoleBinding
 metadata:
   name: run1-upgrade
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1106,10 +1105,10 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job is immutable, and tools that only render the chart do not delete the previous one.
-  name: run1-upgrade-1c1957f3
+  name: run1-upgrade-a5eb3687
   labels:
-    helm.sh/chart: everstep-0.10.0
-    app.kubernetes.io/version: "0.10.0"
+    helm.sh/chart: everstep-0.11.0
+    app.kubernetes.io/version: "0.11.0"
     app.kubernetes.io/managed-by: Helm
     app.kubernetes.io/name: everstep
     app.kubernetes.io/instance: run1
@@ -1138,8 +1137,8 @@ spec:
         app.kubernetes.io/instance: run1
         app.kubernetes.io/managed-by: Helm
         app.kubernetes.io/name: everstep
-        app.kubernetes.io/version: 0.10.0
-        helm.sh/chart: everstep-0.10.0
+        app.kubernetes.io/version: 0.11.0
+        helm.sh/chart: everstep-0.11.0
     spec:
       automountServiceAccountToken: true
       containers:
@@ -1149,7 +1148,7 @@ spec:
         - --image=$(EVERSTEP_IMAGE)
         - --namespace=prod
         - --controllers=app.kubernetes.io/name=everstep,app.kubernetes.io/instance=run1,app.kubernetes.io/component=controller
-        - --checksum=79be0e0f046c74998de14ba3a1f93eadda70973b23721706a825fdbcf5c61286
+        - --checksum=194a1699af61394627ea431419395da7e1c7b394bf13f5cc87804d7ce660db9b
         command:
         - everstep
         - upgrade
