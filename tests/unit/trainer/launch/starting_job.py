@@ -112,7 +112,9 @@ class Job:
         (self.run_dir / "summary.json").write_text(json.dumps({"outcome": outcome}))
         write_settings(
             self.run_dir / "config.yaml",
-            yaml.safe_dump({"script": {}, "checkpoint": self.settings["checkpoint"]}),
+            yaml.safe_dump(
+                {"script": {"loop": "megatron"}, "checkpoint": self.settings["checkpoint"]}
+            ),
         )
 
     def has_snapshot(self, snapshot_id):
