@@ -96,3 +96,12 @@ class ProbeChange:
     probe: str
     state: ProbeState
     reason: str
+
+
+def without_memory_pressure(signal: HardwareSignal) -> HardwareSignal:
+    """Zero that reading, since Linux counts a wait for hung storage as memory pressure too."""
+    match signal:
+        case Reading("memory_pressure" as name):
+            return Reading(name, None, 0.0)
+        case _:
+            return signal

@@ -9,7 +9,8 @@ from prometheus_client import Metric
 
 from docs.reference.text import DOCS, blocks, prose, table
 from everstep.elastic.agent.agent import Agent, AgentStats
-from everstep.elastic.agent.machine import DeviceState, State
+from everstep.elastic.agent.devices import DeviceState
+from everstep.elastic.agent.machine import State
 from everstep.elastic.launch.metrics import WaitingPage
 from everstep.elastic.metrics.agent_metrics import StoreProbe
 from everstep.elastic.metrics.job_metrics import JobMetrics

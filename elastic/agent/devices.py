@@ -44,8 +44,9 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.topology import INCARNATIONS_PER_LIFE, Member
 from everstep.health.classify import Fenced, Signal, classify
-from everstep.health.events import DeviceId, FailureEvent, FaultKind, Severity
+from everstep.health.events import DeviceId, FailureEvent, FaultKind, Scope, Severity
 from everstep.health.hardware import Cleared, Dropped, HardwareHealth
+from everstep.health.memory_margin import MemoryMargin
 from everstep.health.signals import HardwareSignal, may_be_from_neighbor
 
 FIRST_RETRY_SECONDS = 2.0
@@ -57,6 +58,18 @@ class Outage(StrEnum):
 
     HARDWARE = "its GPUs need a reset or a reboot"
     NO_START = "its workers cannot start"
+
+
+class DeviceState(StrEnum):
+    """The state of a device, as its agent sees it."""
+
+    READY = "ready"
+    DEGRADED = "degraded"
+    """The device's worker is ready, but plans prefer other devices."""
+    STARTING = "starting"
+    FAILED = "failed"
+    EMPTY = "empty"
+    """The device has no worker, and none is starting."""
 
 
 @dataclass(slots=True)
@@ -97,6 +110,8 @@ class DeviceEntry:
     """The injected hardware fault that the probes report for the device."""
     held_by: int | None = None
     """The ID of the latest injected fault that may keep the device out of the job."""
+    fabric: str = ""
+    """The NVLink domain that its latest ready worker has reported."""
 
     @property
     def is_starting(self) -> bool:
@@ -153,6 +168,7 @@ class NodeDevices:
         self.by_id = {id: DeviceEntry(first, is_due=id not in hardware.failed) for id in devices}
         self._may_fire = frozenset(self._faults)
         self.burn_in: BurnInVerdict | None = None
+        self._memory_margin = MemoryMargin()
 
     @property
     def members(self) -> tuple[Member, ...]:
@@ -206,6 +222,25 @@ class NodeDevices:
         """Whether an injected fault keeps a GPU disabled until training reaches a given step."""
         return any(device.heals_at is not None for device in self.by_id.values())
 
+    @property
+    def fabric(self) -> str:
+        """The NVLink domain that all ready workers have reported, or "" if they disagree."""
+        names = {self.by_id[member.device].fabric for member in self.ready}
+        return names.pop() if len(names) == 1 else ""
+
+    def states(self) -> dict[DeviceId, DeviceState]:
+        """Return the state of each device."""
+        return {id: self._state(id, device) for id, device in self.by_id.items()}
+
+    def _state(self, id: DeviceId, device: DeviceEntry) -> DeviceState:
+        if id in self._hardware.failed or device.is_out:
+            return DeviceState.FAILED
+        if device.is_starting:
+            return DeviceState.STARTING
+        if device.worker is None:
+            return DeviceState.EMPTY
+        return DeviceState.DEGRADED if id in self._hardware.degraded else DeviceState.READY
+
     # Workers.
 
     def spawn_due(self) -> list[Effect]:
@@ -220,16 +255,28 @@ class NodeDevices:
         self.by_id[member.device].worker = None
         return self._spawn(member.device)
 
-    def hold_back(self, report: Ready) -> None:
-        """Have a worker that has failed its burn-in wait for the controller's verdict."""
-        worker = self.worker(report.member)
-        if worker is not None and worker.killed_for is None:
-            worker.failed_burn_in = report
+    def bar(self, report: Ready) -> list[Effect] | None:
+        """Keep a new worker out of the job if its burn-in stands in the way, or return None."""
+        if not report.defect:
+            return None
+        member = report.member
+        if self.burn_in is None:
+            worker = self.worker(member)
+            if worker is not None and worker.killed_for is None:
+                worker.failed_burn_in = report
+            return [events.Write(self._owner.record)]
+        if not self.burn_in.is_trusted:
+            return None
+        scope = Scope.DEVICE if report.defect_kind is FaultKind.SDC else Scope.PROCESS
+        signal = Fenced(*member, report.defect_kind, report.defect, scope)
+        # The journal needs the GPU's UUID before its failure.
+        return [events.Write(self._owner.record), *self.kill(member, signal)]
 
-    def mark_ready(self, member: Member) -> None:
+    def mark_ready(self, report: Ready) -> None:
         """Record that a worker has started, so its device needs no further thorough burn-in."""
-        device = self.by_id[member.device]
+        device = self.by_id[report.member.device]
         assert device.worker is not None
+        device.fabric = report.fabric
         device.worker.ready = True
         device.worker.failed_burn_in = None
         device.failed_spawns = 0
@@ -246,6 +293,19 @@ class NodeDevices:
         worker.failed_burn_in = None
         is_hung = not isinstance(signal, Fenced) or signal.kind is FaultKind.HANG
         return [events.Kill(member, is_hung)]
+
+    def free_memory(self, short: events.MemoryShort, committed: int) -> list[Effect]:
+        """Kill all workers before Linux does. Killing one is too slow if the others leak too."""
+        workers = filter(None, map(self.worker, self.ready))
+        alive = [worker.member for worker in workers if worker.killed_for is None]
+        if not (alive and self._memory_margin.is_used_up(short.room, committed)):
+            return []
+        why = (
+            f"killed to keep the node's snapshots, with {short.room >> 20} MiB of host memory left "
+            f"({short.limit}); look for a leak, as in a data loader, or give the pod more memory"
+        )
+        kind = FaultKind.PROCESS_EXIT
+        return [it for each in alive for it in self.kill(each, Fenced(*each, kind, why))]
 
     def worker_ended(self, event: events.WorkerEnded) -> tuple[Failed | None, list[Effect]]:
         """Return the report of a worker's failure, if it is news, and the actions to replace it."""

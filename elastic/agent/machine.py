@@ -1,7 +1,7 @@
 """The decision logic of a node's agent, as a state machine without I/O.
 
 One instance lasts for one registration of the agent in the store, which is called a *life*. It
-turns events into an ordered list of actions (effects). `elastic.agent.agent` and
+turns events into an ordered list of actions (effects). `elastic.agent.life` and
 `elastic.agent.processes` deliver the events and perform the effects. `elastic.agent.devices` makes
 the decisions about failures, hardware and injected faults.
 
@@ -36,7 +36,7 @@ from typing import assert_never
 from msgspec.structs import replace
 
 from everstep.elastic.agent import events
-from everstep.elastic.agent.devices import DeviceEntry, NodeDevices
+from everstep.elastic.agent.devices import NodeDevices
 from everstep.elastic.agent.events import Departure, Effect, Event, InjectedFault, Notice, Timer
 from everstep.elastic.agent.late_orders import LateOrders, Repeatable
 from everstep.elastic.agent.progress import PendingProgress, WorkerReport, is_awaited
@@ -46,25 +46,18 @@ from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
     AgentRecord,
-    Anomaly,
     BurnInVerdict,
-    CheckpointRefused,
     CheckpointRequested,
-    CommandWatched,
     ComponentFault,
-    ConnectionLost,
     DrainRequested,
     Failed,
     FaultFired,
     FaultFiredNotice,
     Fence,
-    Finalized,
     ForkServerLost,
     ForkServerReady,
-    GuestsRefused,
     HealRequested,
     Hung,
-    InPlaceFailed,
     LeaderAlive,
     Leave,
     NewFault,
@@ -72,42 +65,30 @@ from everstep.elastic.protocol.messages import (
     NodeNotice,
     NodeProgress,
     NodeReport,
-    OwnFilesObserved,
-    PhaseDone,
     ProbeChanged,
     Quiesce,
     Quiesced,
-    RankStarted,
     Ready,
-    RecoveryChecked,
-    ResumeChosen,
     RollbackRequested,
-    SaveFailed,
     SaveRequested,
     ScaleRequested,
     ScaleState,
-    ScriptEnded,
-    ScriptRaised,
     SnapshotDamaged,
-    SnapshotInterval,
     SnapshotRequested,
     SnapshotWritten,
     StepDone,
-    StepTrained,
     Stop,
     StopRequested,
     StorageHolds,
     StoreMessage,
     TimeLimitNear,
-    UserCodeSlow,
-    WarmedUp,
     WarmSpares,
     WholePlan,
     WorkerHeartbeat,
     WorkerMessage,
     WriteSnapshot,
 )
-from everstep.elastic.protocol.pair_tests import PairTested, RunPairTest
+from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import (
     PlanHistory,
@@ -115,8 +96,8 @@ from everstep.elastic.protocol.plan_history import (
     history_of,
     rank_setup_of,
 )
-from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
-from everstep.elastic.protocol.proofs import ProofsFound, ScrutinyChanged
+from everstep.elastic.protocol.profiles import ProfileRequested
+from everstep.elastic.protocol.proofs import ScrutinyChanged
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import (
     CheckUpdate,
@@ -127,11 +108,10 @@ from everstep.elastic.protocol.updates import (
     UpdateRequested,
 )
 from everstep.health.classify import Fenced
-from everstep.health.events import DeviceId, FaultKind, Scope
+from everstep.health.events import DeviceId, FaultKind
 from everstep.health.hardware import HardwareHealth
-from everstep.health.memory_margin import MemoryMargin
 from everstep.health.rules import NO_RULES, Rules
-from everstep.health.signals import HardwareSignal, Reading, is_bad_access
+from everstep.health.signals import HardwareSignal, is_bad_access, without_memory_pressure
 
 
 class State(StrEnum):
@@ -142,18 +122,6 @@ class State(StrEnum):
     SERVING = "serving"
     DRAINING = "draining"
     ENDED = "ended"
-
-
-class DeviceState(StrEnum):
-    """The state of a device, as its agent sees it."""
-
-    READY = "ready"
-    DEGRADED = "degraded"
-    """The device's worker is ready, but plans prefer other devices."""
-    STARTING = "starting"
-    FAILED = "failed"
-    EMPTY = "empty"
-    """The device has no worker, and none is starting."""
 
 
 _NEXT: Mapping[tuple[State, object], State] = {
@@ -217,14 +185,19 @@ class AgentMachine:
         self.hardware = hardware or HardwareHealth(node, life, devices, rules)
         self._node = node
         self._life = life
-        self._rendezvous = rendezvous
         self._health = health
-        self._kube_node = kube_node
-        self._snapshots = snapshots
-        self._rack = rack
-        self._host = host
-        self._absent = absent
-        self._fabrics: dict[DeviceId, str] = {}
+        self._first_record = AgentRecord(
+            node,
+            life,
+            devices,
+            (),
+            rendezvous,
+            kube_node=kube_node,
+            snapshots=snapshots,
+            rack=rack,
+            host=host,
+            absent=absent,
+        )
         self._gpus: dict[DeviceId, str] = {}
         failures = Counter() if failures is None else failures
         self.devices = NodeDevices(
@@ -244,52 +217,24 @@ class AgentMachine:
         self._report_is_due = False
         self._lost_fork_servers = 0
         self._storage_hangs = False
-        self._memory_margin = MemoryMargin()
         self.fault_has_fired = False
         self.stop: Stop | None = None
 
     @property
     def record(self) -> AgentRecord:
         """The agent's registration record, as it should currently be in the store."""
-        return AgentRecord(
-            self._node,
-            self._life,
-            tuple(self.devices.by_id),
-            self.devices.ready,
-            self._rendezvous,
+        return replace(
+            self._first_record,
+            ready=self.devices.ready,
             draining=self.state is State.DRAINING,
             starting=self.devices.is_starting,
             degraded=tuple(sorted(self.hardware.degraded)),
-            kube_node=self._kube_node,
-            snapshots=self._snapshots,
-            rack=self._rack,
-            host=self._host,
             drains_since=self._drains_since,
-            fabric=self._fabric,
+            fabric=self.devices.fabric,
             gpus=tuple(self._gpus.items()),
-            absent=self._absent,
             needs_repair=bool(self.hardware.broken),
             failed_burn_ins=() if self.devices.is_testing else self.devices.failed_burn_ins,
         )
-
-    @property
-    def _fabric(self) -> str:
-        """The NVLink domain that all ready workers have reported, or "" if they disagree."""
-        names = {self._fabrics[member.device] for member in self.devices.ready}
-        return names.pop() if len(names) == 1 else ""
-
-    def device_states(self) -> dict[DeviceId, DeviceState]:
-        """Return the state of each device of the node."""
-        return {id: self._device_state(id, device) for id, device in self.devices.by_id.items()}
-
-    def _device_state(self, id: DeviceId, device: DeviceEntry) -> DeviceState:
-        if id in self.hardware.failed or device.is_out:
-            return DeviceState.FAILED
-        if device.is_starting:
-            return DeviceState.STARTING
-        if device.worker is None:
-            return DeviceState.EMPTY
-        return DeviceState.DEGRADED if id in self.hardware.degraded else DeviceState.READY
 
     @property
     def is_serving(self) -> bool:
@@ -394,7 +339,7 @@ class AgentMachine:
                 notice = ProbeChanged(self._node, change.probe, change.state, change.reason, at)
                 return self.notify(notice)
             case events.MemoryShort():
-                return self._free_memory(event)
+                return self.devices.free_memory(event, self.committed)
             case events.StallChecked():
                 at_once = self._progress.record_stall(event.stall)
                 return self._report_progress() if at_once else []
@@ -533,7 +478,7 @@ class AgentMachine:
     def _unexcused(self, signals: Iterable[HardwareSignal]) -> tuple[HardwareSignal, ...]:
         """Leave out the XIDs of kernels that may have run on garbage from an aborted collective."""
         if self._storage_hangs:
-            signals = map(_without_memory_pressure, signals)
+            signals = map(without_memory_pressure, signals)
         excused = {member.device for member in self._staying}
         return tuple(it for it in signals if not (it.device in excused and is_bad_access(it)))
 
@@ -613,41 +558,21 @@ class AgentMachine:
                     *self._add_report(member, message),
                 ]
                 return [*effects, *self.devices.fault_fired(member, message)]
-            case PhaseDone() | ConnectionLost() | StepDone() | Anomaly() | UserCodeSlow():
-                return self._add_report(member, message)
-            case ScriptEnded() | ScriptRaised() | SnapshotInterval() | GuestsRefused():
-                return self._add_report(member, message)
-            case OwnFilesObserved() | ProofsFound():
-                return self._add_report(member, message)
             case UpdateChecked():
                 self.orders.record_answer(message)
                 return self._add_report(member, message)
-            case ProfileProgress() | RecoveryChecked() | StepTrained() | PairTested():
-                return self._add_report(member, message)
-            case RankStarted() | InPlaceFailed() | WarmedUp() | ResumeChosen() | CommandWatched():
-                return self._add_report(member, message)
-            case Finalized() | SaveFailed() | CheckpointRefused():
-                return self._add_report(member, message)
             case WorkerHeartbeat():
                 return []
-        assert_never(message)
+            case _:
+                return self._add_report(member, message)
 
     def _admit(self, report: Ready) -> list[Effect]:
-        """Let a new worker join the job, unless its burn-in stands in the way."""
         member = report.member
-        verdict = self.devices.burn_in
         if report.accelerator:
             self._gpus[member.device] = report.accelerator
-        if report.defect and verdict is None:
-            self.devices.hold_back(report)
-            return [events.Write(self.record)]
-        if report.defect and verdict is not None and verdict.is_trusted:
-            scope = Scope.DEVICE if report.defect_kind is FaultKind.SDC else Scope.PROCESS
-            signal = Fenced(*member, report.defect_kind, report.defect, scope)
-            # The journal needs the GPU's UUID before its failure.
-            return [events.Write(self.record), *self.devices.kill(member, signal)]
-        self._fabrics[member.device] = report.fabric
-        self.devices.mark_ready(member)
+        if (barred := self.devices.bar(report)) is not None:
+            return barred
+        self.devices.mark_ready(report)
         known = [events.Identify(member.device, report.accelerator)] if report.accelerator else []
         return [*known, events.Write(self.record), *self._send_newest_plan(member)]
 
@@ -665,27 +590,5 @@ class AgentMachine:
         answers = self._report_if_complete()
         return [events.Write(failed), *answers, events.Write(self.record), *replacement]
 
-    def _free_memory(self, short: events.MemoryShort) -> list[Effect]:
-        """Kill all workers before Linux does. Killing one is too slow if the others leak too."""
-        workers = filter(None, map(self.devices.worker, self.devices.ready))
-        alive = [worker.member for worker in workers if worker.killed_for is None]
-        if not (alive and self._memory_margin.is_used_up(short.room, self.committed)):
-            return []
-        why = (
-            f"killed to keep the node's snapshots, with {short.room >> 20} MiB of host memory left "
-            f"({short.limit}); look for a leak, as in a data loader, or give the pod more memory"
-        )
-        kind = FaultKind.PROCESS_EXIT
-        return [it for each in alive for it in self.devices.kill(each, Fenced(*each, kind, why))]
-
     def _send_to_ready(self, message: AgentMessage) -> Effect:
         return events.SendToWorkers(message, self.devices.ready)
-
-
-def _without_memory_pressure(signal: HardwareSignal) -> HardwareSignal:
-    """Zero that reading, as Linux counts the wait for an evicted page of a file as such."""
-    match signal:
-        case Reading("memory_pressure" as name):
-            return Reading(name, None, 0.0)
-        case _:
-            return signal

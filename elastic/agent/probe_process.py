@@ -41,7 +41,7 @@ class _Answer(NamedTuple):
     listed: Mapping[str, str]
 
 
-class ProbeProcess:
+class ProbeProcess(HardwareProbe):
     """Stands in for a `probe` that has not been read yet, and shares `names` with its copy."""
 
     def __init__(self, probe: HardwareProbe, names: DeviceNames) -> None:
@@ -53,10 +53,6 @@ class ProbeProcess:
         self._running: tuple[Connection, Future[int]] | None = None
         self._crashed_at = -math.inf
         self._why_off = ""
-
-    def fileno(self) -> int | None:
-        """Return None, because this probe is polled."""
-        return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
         """Yield what the process reads, and raise what it raises. This hangs as long as it does."""

@@ -55,7 +55,6 @@ from everstep.health.error_causes import OF_DEVICE, ErrorCause, cause_of_crash
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
 from everstep.health.policy import look_seconds, storage_look_seconds
-from everstep.health.probes.base import Probe
 from everstep.health.probes.process import (
     HUNG_WORKER,
     ProcessProbe,
@@ -226,7 +225,7 @@ class NodeProcesses:
         self._left: set[int] = set()
         self._survivors: dict[DeviceId, Child] = {}
         self._liveness = Liveness(spec.health, time.monotonic())
-        self._probe: Probe = ProcessProbe(self._liveness, self._process_ids)
+        self._probe = ProcessProbe(self._liveness, self._process_ids)
         self._decoder = msgspec.msgpack.Decoder(list[WorkerMessage | RankFailed])
 
     async def watch(self) -> None:

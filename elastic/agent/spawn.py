@@ -33,10 +33,12 @@ from typing import Any, Self, TypeAlias
 
 from everstep.elastic.agent.events import ForkServerEnded, Notice
 from everstep.elastic.agent.fork_server import CALL, FORK, MOVE_OUTPUT, send_output
+from everstep.elastic.linux.log_copier import events_of
 from everstep.elastic.linux.shared_memory import reap, remove_files_of, why_bus_error
 from everstep.elastic.linux.spool import last_line, open_spool, path_of
 from everstep.elastic.linux.starting import KILL_SECONDS, started
 from everstep.elastic.linux.system_calls import adopt_orphans, memfd_create, pidfd_open
+from everstep.elastic.linux.tasks import cancel
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.run_files.output import open_log
 from everstep.health.classify import describe_exit
@@ -151,9 +153,7 @@ class ForkServer:
     @property
     def has_ended(self) -> bool:
         """Whether the server has exited."""
-        closed = select.poll()
-        closed.register(self.control, select.POLLHUP)
-        return bool(closed.poll(0))
+        return bool(events_of(self.control.fileno()) & select.POLLHUP)
 
     def call(self, function: Callable[[], None]) -> None:
         """Have the server call `function` before it forks again. This does not wait."""
@@ -228,8 +228,7 @@ class Spawner:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._keeping.cancel()
-        await asyncio.gather(self._keeping, return_exceptions=True)
+        await cancel(self._keeping)
 
     def add_listener(self, listener: Callable[[ServerEvent], None]) -> None:
         """Call `listener` when a fork server becomes ready or exits, and now if one is ready."""

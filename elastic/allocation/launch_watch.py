@@ -21,11 +21,11 @@ from typing import Any
 
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeInfo, has_majority
 from everstep.elastic.allocation.node_rendezvous import STALE_SECONDS, StartFolder
+from everstep.elastic.linux.addresses import connection_error
 from everstep.elastic.linux.file_systems import refresh_names_or_raise
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import (
     AGENTS,
-    PLANS,
     agent_key,
     controller_key,
     job_prefix,
@@ -36,6 +36,7 @@ from everstep.elastic.protocol.keys import (
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.run_files.polling import Changes
 from everstep.elastic.store.etcd_client import ATTEMPT_SECONDS
+from everstep.elastic.store.messages import has_plan
 from everstep.elastic.store.port import Store
 
 LOOK_SECONDS = 1.0
@@ -61,7 +62,7 @@ class LaunchWatch:
         silent_seconds: float,
     ) -> None:
         self.has_store = False
-        """Whether this node vouches for etcd."""
+        """Whether this node reaches etcd, which its heartbeat then tells the others."""
         self._job = job
         self._folder = folder
         self._nodes = nodes
@@ -199,8 +200,7 @@ class LaunchWatch:
 
     async def _may_be_training(self, store: Store) -> bool:
         """Agents are also absent if a stall keeps them from joining, and once the job is over."""
-        plans = await store.get_prefix(job_prefix(self._job) + PLANS)
-        return bool(plans.values) and await store.get(stop_key(self._job)) is None
+        return await has_plan(store, self._job) and await store.get(stop_key(self._job)) is None
 
     async def is_superseded(self, seconds: float) -> bool:
         """Return whether a later launch has the job. Waits up to `seconds` for the storage."""
@@ -226,14 +226,6 @@ class LaunchWatch:
 
 async def most_are_dead(members: Sequence[NodeInfo]) -> bool:
     """Return whether most members of the job's own etcd have exited on hosts that are still up."""
-    dead = await asyncio.gather(*(_refuses(each.host, each.ports[0]) for each in members))
-    return 2 * sum(dead) > len(members)
-
-
-async def _refuses(host: str, port: int) -> bool:
-    try:
-        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), LOOK_SECONDS)
-    except OSError as error:
-        return isinstance(error, ConnectionRefusedError)
-    writer.close()
-    return False
+    tries = (connection_error(each.host, each.ports[0], LOOK_SECONDS) for each in members)
+    dead = sum(isinstance(it, ConnectionRefusedError) for it in await asyncio.gather(*tries))
+    return 2 * dead > len(members)

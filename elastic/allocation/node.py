@@ -33,7 +33,8 @@ from everstep.elastic.allocation.launch_facts import LaunchFacts
 from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
-from everstep.elastic.allocation.removals import ANSWER_SECONDS, QUESTION_SECONDS, QUESTIONS
+from everstep.elastic.allocation.rejoining import leave_if_removed, until_replaced
+from everstep.elastic.allocation.removals import ANSWER_SECONDS
 from everstep.elastic.allocation.replacing import replace_lost_nodes
 from everstep.elastic.allocation.slurm import follow_drains, report_broken
 from everstep.elastic.allocation.slurm_job import SlurmJob
@@ -43,7 +44,7 @@ from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.changes.draining import SIGNAL_SKEW_SECONDS
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.installed_files import avoid_installed_files
-from everstep.elastic.launch.job_end import END_SECONDS, cancel, wait_until_over
+from everstep.elastic.launch.job_end import END_SECONDS, wait_until_over
 from everstep.elastic.launch.last_writes import LastWrites
 from everstep.elastic.launch.process_keeper import ProcessKeeper, ProcessSpec
 from everstep.elastic.launch.run_spec import RunSpec
@@ -60,9 +61,10 @@ from everstep.elastic.launch.stored_job import (
     request_stop,
 )
 from everstep.elastic.leader.last_resort import LastResort
+from everstep.elastic.linux.tasks import cancel
 from everstep.elastic.linux.threads import Threads, in_thread
-from everstep.elastic.protocol.keys import agent_key, decode, encode, key_of, start_key
-from everstep.elastic.protocol.messages import AgentRecord, Stop, StopRequested, StoreMessage
+from everstep.elastic.protocol.keys import encode, key_of, start_key
+from everstep.elastic.protocol.messages import Stop, StopRequested, StoreMessage
 from everstep.elastic.run_files.own_errors import ErrorLog, keep_running
 from everstep.elastic.store.port import AlreadyExists, Store, StoreUnavailable
 from everstep.elastic.store.private_etcd import EtcdFailed, PrivateEtcd
@@ -151,7 +153,7 @@ class _Node:
         self._watch = LaunchWatch(
             self._job, work.folder, work.allocation.nodes, members, self._patience / 4
         )
-        # A node that returns must not vouch for an etcd that died with it.
+        # A node that returns must not send heartbeats for an etcd that died with it.
         self._watch.has_store = not work.is_late
         self._meets_again = False
         self._meeting_key = f"{start_key(self._job)}/meet-again"
@@ -289,36 +291,21 @@ class _Node:
         )
 
     async def _before_rejoining(self, agent: Agent) -> None:
-        """Have the agent leave if Slurm has given up on the node while it was away."""
-
-        async def ask(slurm_job: SlurmJob) -> None:
-            for _ in range(QUESTIONS):
-                why = await in_thread(slurm_job.why_removed)
-                if why:
-                    self._notify(why)
-                    agent.drain()
-                if why is not None:
-                    return
-                await asyncio.sleep(QUESTION_SECONDS)
-
         if self._work.slurm_job is not None:
             # An answer that comes later still counts.
-            await asyncio.wait([self._start(ask(self._work.slurm_job))], timeout=ANSWER_SECONDS)
+            asking = self._start(leave_if_removed(self._work.slurm_job, agent, self._notify))
+            await asyncio.wait([asking], timeout=ANSWER_SECONDS)
 
     async def _leave_if_taken(self, store: Store) -> None:
         """Leave if another host has this number, as when a node returns after its replacement."""
         allocation = self._work.allocation
         host = self._work.kube_node or allocation.node_name
-        key = agent_key(self._job, allocation.node)
-        while True:
-            await asyncio.sleep(LOOK_SECONDS)
-            if self._agent is not None and self._agent.has_lease:
-                continue
-            holder = decode(self._job, key, value) if (value := await store.get(key)) else None
-            if isinstance(holder, AgentRecord) and holder.host != host:
-                self._notify(f"{host} leaves, because {holder.host} is now node{holder.node}.")
-                self._give_up()
-                return
+        holder = await until_replaced(store, self._job, allocation.node, host, self._has_lease)
+        self._notify(f"{host} leaves, because {holder.host} is now node{holder.node}.")
+        self._give_up()
+
+    def _has_lease(self) -> bool:
+        return self._agent is not None and self._agent.has_lease
 
     async def _ask_if_member_leaves(self, store: Store) -> None:
         with suppress(TimeoutError):
@@ -532,7 +519,7 @@ class _Node:
 
     def _is_calm(self) -> bool:
         """Return whether the agent is at work and reaches etcd. Any thread may call this."""
-        return self._agent is not None and self._agent.has_lease and not self._signal.done()
+        return self._has_lease() and not self._signal.done()
 
     def _start_watching(self, store: Store) -> None:
         work = self._work

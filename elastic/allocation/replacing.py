@@ -12,8 +12,9 @@ from everstep.elastic.allocation.time_limit import MARGIN_SECONDS
 from everstep.elastic.controller.workers.start import REGISTRATION_SECONDS
 from everstep.elastic.launch.stored_job import latest_stop_request, read_agents
 from everstep.elastic.linux.threads import in_thread
-from everstep.elastic.protocol.keys import PERMITS, PLANS, job_prefix, permits_in, stop_key
+from everstep.elastic.protocol.keys import PERMITS, job_prefix, permits_in, stop_key
 from everstep.elastic.protocol.messages import AgentRecord
+from everstep.elastic.store.messages import has_plan
 
 LOOK_SECONDS = 1.0
 """The time between two looks at a small job's agents. Slurm is asked only if there is a reason."""
@@ -50,8 +51,7 @@ async def _until_started(own: ControllerNode) -> None:
     """Wait for the first plan, before which a node without an agent may only be slow."""
     limit = own.slurm_job.limit
     overdue_at = limit.used + 2 * REGISTRATION_SECONDS
-    plans = job_prefix(own.run.job) + PLANS
-    while limit.used < overdue_at and not (await own.store.get_prefix(plans)).values:
+    while limit.used < overdue_at and not await has_plan(own.store, own.run.job):
         await asyncio.sleep(LOOK_SECONDS)
 
 

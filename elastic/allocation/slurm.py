@@ -21,7 +21,7 @@ from pathlib import PurePath
 import psutil
 
 from everstep.elastic.agent.agent import Agent
-from everstep.elastic.agent.machine import DeviceState
+from everstep.elastic.agent.devices import DeviceState
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.drains import SlurmNode, Spares
 from everstep.elastic.allocation.host_shell import host_shell
@@ -35,6 +35,7 @@ from everstep.elastic.launch.stored_job import is_leader, read_agents
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.keys import decode, encode, job_prefix, key_of
 from everstep.elastic.protocol.messages import DrainRequested, DrainSource
+from everstep.elastic.store.messages import read_messages
 from everstep.elastic.store.port import Store
 from everstep.health.node_signals import NodeState
 
@@ -386,11 +387,8 @@ async def follow_drains(
             continue
         # A single node may have taken the number of a host that is now drained for repair.
         names = {**names, **{agent.node: agent.host for agent in await read_agents(store, job)}}
-        found = await store.get_prefix(f"{job_prefix(job)}requests/drain/")
-        requests = (decode(job, key, value) for key, value in found.values.items())
-        asked = {
-            request.node: request for request in requests if isinstance(request, DrainRequested)
-        }
+        drains = f"{job_prefix(job)}requests/drain/"
+        asked = {it.node: it for it in await read_messages(store, job, drains, DrainRequested)}
         known = {node: states[name] for node, name in names.items() if name in states}
         draining = {node for node, state in known.items() if state.reason}
         leaving = {node for node in draining if known[node].is_faulty(settings.fault_words)}

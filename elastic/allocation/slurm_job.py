@@ -264,7 +264,7 @@ class SlurmJob:
         self._pays_since = min(self._pays_since, self._asked_at) if reason else math.inf
         if singles is not None and singles.spares_a_requeue(self._asked_at - self._pays_since):
             return ""
-        if not reason or stats.failed_save or not _is_writable(run.save):
+        if not reason or stats.saves.failed or not _is_writable(run.save):
             return ""
         attempt = replace(record, attempts=record.attempts + 1, throughput=job.throughput)
         # An attempt that is not counted would be repeated without a back-off.

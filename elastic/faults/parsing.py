@@ -44,7 +44,6 @@ FAULT: Final = TypeAdapter(Fault)
 STATES: Final = ("master", PRODUCT)
 NUMERICAL_ARGUMENTS: Final = ("persistent", "probability", "seed", "gradients_only")
 STORAGE_ARGUMENTS: Final = ("seconds", "count", "pattern")
-CODES: Final = "must be a whole number from 1 to 255"
 UNKNOWN: Final = ("unexpected_keyword_argument", "invalid_key")
 ENTRY_FIELDS: Final = tuple(field.name for field in fields(Fault) if field.name != "id")
 
@@ -53,32 +52,19 @@ def _text(pattern: str, requirement: str) -> TypeAdapter[str]:
     return TypeAdapter(Annotated[str, Field(pattern=f"^({pattern})$"), or_explain(requirement)])
 
 
+def _whole(least: int, most: int, what: str = "a whole number") -> TypeAdapter[int]:
+    explained = or_explain(f"must be {what} from {least} to {most:,}")
+    return TypeAdapter(Annotated[int, Strict(), Field(ge=least, le=most), explained])
+
+
 ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
     "seconds": TypeAdapter(Annotated[Number, Field(gt=0), or_explain(f"{SECONDS} above 0")]),
-    "run": TypeAdapter(
-        Annotated[
-            int, Strict(), Field(ge=1, le=9), or_explain("must be a whole number from 1 to 9")
-        ]
-    ),
-    "count": TypeAdapter(
-        Annotated[
-            int,
-            Strict(),
-            Field(ge=1, le=1000),
-            or_explain("must be a whole number from 1 to 1,000"),
-        ]
-    ),
+    "run": _whole(1, 9),
+    "count": _whole(1, 1000),
     "pattern": _text("[^/]+", "must be a pattern of file names, such as *.distcp"),
     # Exit status 0 means success, and the system keeps only one byte of the status.
-    "code": TypeAdapter(Annotated[int, Strict(), Field(ge=1, le=255), or_explain(CODES)]),
-    "xid.code": TypeAdapter(
-        Annotated[
-            int,
-            Strict(),
-            Field(ge=1, le=999_999),
-            or_explain("must be a whole number from 1 to 999,999"),
-        ]
-    ),
+    "code": _whole(1, 255),
+    "xid.code": _whole(1, 999_999),
     "during": _text("|".join(SaveMoment), f"must be one of {', '.join(SaveMoment)}"),
     "factor": TypeAdapter(
         Annotated[
@@ -98,9 +84,7 @@ ARGUMENTS: Final[Mapping[str, TypeAdapter[Any]]] = {
     "seed": TypeAdapter(Whole),
     "gradients_only": TypeAdapter(Annotated[bool, or_explain("must be true or false")]),
     "state": _text("|".join(STATES), f"must be one of {', '.join(STATES)}"),
-    "bit": TypeAdapter(
-        Annotated[int, Strict(), Field(ge=0, le=31), or_explain("must be a bit index from 0 to 31")]
-    ),
+    "bit": _whole(0, 31, "a bit index"),
 }
 
 

@@ -7,7 +7,6 @@ server delays the leader. Whatever is dropped is still in the journal.
 from __future__ import annotations
 
 import queue
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from datetime import UTC, datetime
@@ -15,6 +14,7 @@ from importlib.util import find_spec
 
 from everstep.elastic.launch.kube_pods import AgentPods
 from everstep.elastic.launch.stored_job import Notify
+from everstep.elastic.linux.threads import start_thread
 from everstep.elastic.protocol.journal import checkpoints, failures, job, recovery, requests
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.training import ScriptErrorEntry
@@ -145,8 +145,7 @@ def _in_background(send: Send, most: int) -> Iterator[Send]:
                 waiting.get_nowait()
         waiting.put((entry, text))
 
-    thread = threading.Thread(target=work, name="announcements", daemon=True)
-    thread.start()
+    thread = start_thread("announcements", work)
     try:
         yield add
     finally:

@@ -32,10 +32,11 @@ from everstep.elastic.faults.schema import (
 )
 from everstep.elastic.launch.process_keeper import ProcessKeeper
 from everstep.elastic.linux.threads import in_thread
-from everstep.elastic.protocol.keys import agent_key, decode, encode, key_of, leader_key
+from everstep.elastic.protocol.keys import agent_key, encode, key_of, leader_key
 from everstep.elastic.protocol.messages import AgentRecord, ComponentFault
 from everstep.elastic.run_files.tail import RunTail
 from everstep.elastic.store.job_clock import JobClock
+from everstep.elastic.store.messages import read_message
 from everstep.elastic.store.port import Store
 from everstep.elastic.store.private_etcd import PrivateEtcd
 
@@ -168,10 +169,10 @@ class ComponentFaults:
 
     async def _announce(self, fault: Fault, name: str, node: int | None, step: int) -> None:
         life = None
-        if node is not None and (found := await self._store.get(agent_key(self._job, node))):
-            record = decode(self._job, agent_key(self._job, node), found)
-            assert isinstance(record, AgentRecord), record
-            life = record.life
+        if node is not None:
+            key = agent_key(self._job, node)
+            record = await read_message(self._store, self._job, key, AgentRecord)
+            life = record.life if record else None
         announcement = ComponentFault(fault.id, name, node, step, self._clock.now(), life)
         await self._store.put(key_of(self._job, announcement), encode(announcement))
 

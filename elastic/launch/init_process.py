@@ -17,10 +17,11 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
-from pathlib import Path
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, suppress
 
+from everstep.elastic.linux.processes import children_of, threads_of
+from everstep.elastic.linux.tasks import running
 from everstep.elastic.run_files.own_errors import keep_running
 
 LOOK_SECONDS = 1.0
@@ -33,15 +34,9 @@ def heed_sigterm() -> None:
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
 
 
-@asynccontextmanager
-async def init_duties() -> AsyncIterator[None]:
-    """Reap orphaned processes while the block runs."""
-    reaping = asyncio.create_task(keep_running("Reaping orphaned processes", _reap_orphans))
-    try:
-        yield
-    finally:
-        reaping.cancel()
-        await asyncio.gather(reaping, return_exceptions=True)
+def init_duties() -> AbstractAsyncContextManager[object]:
+    """Reap orphaned processes during an `async with` block."""
+    return running(keep_running("Reaping orphaned processes", _reap_orphans))
 
 
 async def _reap_orphans() -> None:
@@ -60,18 +55,14 @@ async def _reap_orphans() -> None:
 
 def _ended_children() -> Iterator[int]:
     """Yield the process IDs of this process's zombie children."""
-    try:
-        # This check is faster than scanning all processes in /proc.
-        if os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
-            return
-    except ChildProcessError:
-        return
-    for file in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            state, parent = file.read_text(errors="replace").rpartition(")")[2].split()[:2]
-            child = int(file.parent.name)
-            if state != "Z" or int(parent) != os.getpid():
-                continue
-            # A process whose main thread has exited looks like a zombie while other threads exit.
-            if os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None:
-                yield child
+    # This check is faster than listing the children.
+    if _can_reap(os.P_ALL, 0):
+        own = os.getpid()
+        yield from (it for it in children_of(own, threads_of(own)) if _can_reap(os.P_PID, it))
+
+
+def _can_reap(kind: int, pid: int) -> bool:
+    # In /proc, a process whose main thread has exited looks like a zombie while other threads exit.
+    with suppress(ChildProcessError):
+        return os.waitid(kind, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+    return False

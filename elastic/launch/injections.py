@@ -14,11 +14,12 @@ from everstep.elastic.faults.storage import StorageFaults
 from everstep.elastic.launch import requests
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.linux.threads import in_thread
-from everstep.elastic.protocol.keys import PLANS, decode, encode, job_prefix, key_of, leader_key
+from everstep.elastic.protocol.keys import encode, job_prefix, key_of, leader_key
 from everstep.elastic.protocol.messages import HandedIn, HealRequested, NewFault
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.elastic.run_files.polling import Changes
 from everstep.elastic.store.job_clock import join_clock
+from everstep.elastic.store.messages import has_plan, watch_messages
 from everstep.elastic.store.port import Store
 
 LOOK_SECONDS = 0.5
@@ -82,21 +83,18 @@ async def discard_stale_stops(run: RunSpec, store: Store) -> None:
     has_met_again = run.restart is not None and run.restart.entry.reason
     if run.is_launched or has_met_again or await store.get(leader_key(run.job)) is not None:
         return
-    if not (await store.get_prefix(job_prefix(run.job) + PLANS)).values:
+    if not await has_plan(store, run.job):
         await in_thread(requests.discard_stops, run.run_dir)
 
 
 async def pass_injected(store: Store, job: str, add: Callable[[Fault], object]) -> None:
     """Call `add` with each fault that is injected from now on, until canceled."""
-    async for change in store.watch(f"{job_prefix(job)}commands/inject/"):
-        order = decode(job, change.key, change.value) if change.value else None
-        if isinstance(order, NewFault) and (fault := injected(order)) is not None:
+    async for order in watch_messages(store, job, f"{job_prefix(job)}commands/inject/", NewFault):
+        if (fault := injected(order)) is not None:
             add(fault)
 
 
 async def pass_healed(store: Store, job: str, heal: Callable[[int], None]) -> None:
     """Call `heal` with the ID of each fault that is healed from now on, until canceled."""
-    async for change in store.watch(f"{job_prefix(job)}commands/heal/"):
-        request = decode(job, change.key, change.value) if change.value else None
-        if isinstance(request, HealRequested):
-            heal(request.fault)
+    async for it in watch_messages(store, job, f"{job_prefix(job)}commands/heal/", HealRequested):
+        heal(it.fault)

@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from typing import Any
 
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.stored_job import request_stop
+from everstep.elastic.linux.tasks import cancel
 from everstep.elastic.protocol.keys import decode, stop_key
 from everstep.elastic.protocol.messages import Stop, StopRequested
 from everstep.elastic.store.port import Store
@@ -64,13 +64,6 @@ class JobEnd:
     async def close(self) -> None:
         """Stop watching for the job's end, and drop any unsent stop requests."""
         await cancel(self.over, *self._requests)
-
-
-async def cancel(*tasks: asyncio.Task[Any]) -> None:
-    """Cancel the tasks and wait for them to finish, ignoring their exceptions."""
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 async def wait_until_over(store: Store, job: str) -> Stop:

@@ -26,7 +26,6 @@ from everstep.elastic.launch.stored_job import (
 )
 from everstep.elastic.protocol.keys import (
     applied_file_key,
-    decode,
     file_key,
     launcher_key,
     relaunch_key,
@@ -34,6 +33,7 @@ from everstep.elastic.protocol.keys import (
     stop_key,
 )
 from everstep.elastic.protocol.messages import Relaunch, Stop
+from everstep.elastic.store.messages import read_message
 from everstep.elastic.store.port import AlreadyExists, Guard, GuardFailed, LeaseLost, Store
 
 LOOK_SECONDS = 1.0
@@ -83,14 +83,8 @@ async def until_resumed(store: Store, job: str) -> None:
             return
 
 
-async def _stop_of(store: Store, job: str) -> Stop | None:
-    key = stop_key(job)
-    stop = decode(job, key, value) if (value := await store.get(key)) else None
-    return stop if isinstance(stop, Stop) else None
-
-
 async def _may_resume(store: Store, job: str) -> bool:
-    stop = await _stop_of(store, job)
+    stop = await read_message(store, job, stop_key(job), Stop)
     is_unfinished = stop is not None and stop.outcome in ("saved", "interrupted")
     return is_unfinished and not await is_stopped_by_user(store, job)
 
@@ -122,7 +116,7 @@ async def _free_if_unused(store: Store, job: str, mine: bytes) -> bool:
 
 async def _keep_relaunch(store: Store, job: str, mine: bytes, guard: Guard) -> list[str]:
     """Store an ended job's request if it is about the file `mine`, and return the keys to keep."""
-    stop = await _stop_of(store, job)
+    stop = await read_message(store, job, stop_key(job), Stop)
     if stop is None or stop.relaunch is None or await store.get(file_key(job)) not in (None, mine):
         return []
     await store.put(relaunch_key(job), msgspec.json.encode(stop.relaunch), guard=guard)

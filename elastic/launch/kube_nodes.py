@@ -19,8 +19,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from importlib import import_module
 from random import Random
 
@@ -30,7 +30,8 @@ from everstep.elastic.config.kubernetes import KubernetesConfig
 from everstep.elastic.controller.base.events import DomainLabels, PodTrouble
 from everstep.elastic.launch.broken_hosts import BrokenHost
 from everstep.elastic.launch.kube_pods import AgentPods
-from everstep.elastic.launch.stored_job import read_agents
+from everstep.elastic.launch.stored_job import Notify, read_agents
+from everstep.elastic.linux.tasks import running
 from everstep.elastic.protocol.keys import (
     BROKEN_HOSTS,
     decode,
@@ -52,8 +53,6 @@ FIRST_LOOK_SECONDS = 2.0
 """The first such interval, which then doubles."""
 LOST_LOOK_SECONDS = 15.0
 """The longest such interval while a pod is on an unreachable node."""
-
-Notify = Callable[[str], None]
 
 
 def drain_requests(
@@ -126,18 +125,11 @@ class KubeNodes:
         self._all_known = self._has_new_domains = False
         self._news: asyncio.Queue[Change | NodeState | AllListed] = asyncio.Queue()
 
-    @asynccontextmanager
-    async def followed(self) -> AsyncIterator[None]:
-        """Watch the Kubernetes nodes until the end of the block."""
+    def followed(self) -> AbstractAsyncContextManager[object]:
+        """Watch the Kubernetes nodes during an `async with` block."""
         if not self._settings.watch and self._pods is None:
-            yield
-            return
-        task = asyncio.create_task(keep_running("Watching the Kubernetes nodes", self._follow))
-        try:
-            yield
-        finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            return nullcontext()
+        return running(keep_running("Watching the Kubernetes nodes", self._follow))
 
     async def _follow(self) -> None:
         # Workers and the simulation do not need this import, and it would stall the event loop.

@@ -28,6 +28,7 @@ from everstep.elastic.launch.metrics import ProcessMetrics
 from everstep.elastic.launch.run_spec import RunSpec, make_candidate, node_spec, record_restart
 from everstep.elastic.launch.signals import StopHandler, on_stop_signals, stop_signals
 from everstep.elastic.leader.candidate import Candidate
+from everstep.elastic.linux.tasks import cancel
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import Relaunch, StopRequested
@@ -131,7 +132,4 @@ async def _run_all(candidate: Candidate, nodes: list[LocalNode], run: RunSpec) -
         if leading.done() and not leading.cancelled() and leading.exception() is None:
             seconds = AGENT_STOP_SECONDS + run.exit_seconds(leading.result().outcome)
             await asyncio.wait(serving, timeout=seconds)
-        tasks: list[asyncio.Task[Any]] = [leading, *serving]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel(leading, *serving)

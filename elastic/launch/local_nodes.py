@@ -9,8 +9,9 @@ from itertools import islice
 from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.launch.run_spec import RunSpec
-from everstep.elastic.protocol.keys import decode, key_of
+from everstep.elastic.protocol.keys import key_of
 from everstep.elastic.protocol.messages import ScaleState
+from everstep.elastic.store.messages import watch_messages
 from everstep.elastic.store.port import Store
 
 
@@ -20,9 +21,8 @@ async def follow_size(run: RunSpec, store: Store, switch: Callable[[int, bool], 
     Runs until canceled.
     """
     running = set(range(run.cluster.nodes))
-    async for change in store.watch(key_of(run.job, ScaleState())):
-        state = decode(run.job, change.key, change.value) if change.value else None
-        if not isinstance(state, ScaleState) or state.refused:
+    async for state in watch_messages(store, run.job, key_of(run.job, ScaleState()), ScaleState):
+        if state.refused:
             continue
         if state.generation:
             changed = running.intersection(state.free)

@@ -15,7 +15,7 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.config.metrics import MetricsConfig
 from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.launch.signals import on_stop_signals
-from everstep.elastic.linux.threads import Threads
+from everstep.elastic.linux.threads import Threads, start_thread
 from everstep.elastic.metrics.targets import write_target
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.run_files.brief_journal import read_brief_journal
@@ -116,9 +116,7 @@ class ProcessMetrics:
         over = threading.Event()
         if leads is not None and not self._run.is_launched:
             # This thread is never joined, because the file system may hang.
-            threading.Thread(
-                None, self._cache, "stats-cache", (now, leads, over), daemon=True
-            ).start()
+            start_thread("stats-cache", self._cache, now, leads, over)
         try:
             async with (
                 self._pages(self._job, now, leads, agents, store) if self._job else nullcontext()

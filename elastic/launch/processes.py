@@ -32,7 +32,7 @@ from everstep.elastic.launch.component_faults import ComponentFaults, follow
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import pass_healed, pass_injected
 from everstep.elastic.launch.installed_files import avoid_installed_files
-from everstep.elastic.launch.job_end import END_SECONDS, JobEnd, cancel
+from everstep.elastic.launch.job_end import END_SECONDS, JobEnd
 from everstep.elastic.launch.last_writes import LastWrites
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.local_nodes import follow_size
@@ -44,6 +44,7 @@ from everstep.elastic.launch.signals import StopHandler, on_stop_signals
 from everstep.elastic.launch.stored_job import claimed
 from everstep.elastic.leader.last_resort import LastResort
 from everstep.elastic.leader.notifier import has_told_end
+from everstep.elastic.linux.tasks import cancel
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
 from everstep.elastic.protocol.messages import Stop, StopRequested

@@ -15,13 +15,13 @@ import msgspec
 from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.keys import (
     AGENTS,
-    PLANS,
     REFUSALS,
     job_prefix,
     refusal_key,
     resumed_key,
     stop_key,
 )
+from everstep.elastic.store.messages import has_plan
 from everstep.elastic.store.port import Store
 
 ATTEMPTS = 3
@@ -85,8 +85,7 @@ async def _is_running(store: Store, job: str) -> bool:
     if (await store.get_prefix(job_prefix(job) + AGENTS)).values:
         return True
     # A job that has lost all its agents waits for them until its controller ends it.
-    has_started = bool((await store.get_prefix(job_prefix(job) + PLANS)).values)
-    return has_started and await store.get(stop_key(job)) is None
+    return await has_plan(store, job) and await store.get(stop_key(job)) is None
 
 
 def describe_refusals(refusals: Sequence[Refusal]) -> str:

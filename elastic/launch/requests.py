@@ -82,7 +82,7 @@ def waiting(run_dir: Path) -> list[tuple[Path, HandedIn]]:
 
 
 def _read(path: Path, run_dir: Path) -> HandedIn:
-    """Read a request. An update runs code as the job's user, so a stranger's gets a `problem`."""
+    """Read a request. An update runs code as the job's user, so its sender must be authorized."""
     # With a link, its maker could pass for the owner of the target.
     with os.fdopen(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
         sender = os.fstat(file.fileno()).st_uid

@@ -35,7 +35,6 @@ from everstep.elastic.launch.broken_hosts import POD_UID, HostWatch
 from everstep.elastic.launch.init_process import init_duties
 from everstep.elastic.launch.injections import discard_stale_stops, relayed
 from everstep.elastic.launch.installed_files import avoid_installed_files
-from everstep.elastic.launch.job_end import cancel
 from everstep.elastic.launch.joining import until_resumed
 from everstep.elastic.launch.kube_nodes import KubeNodes
 from everstep.elastic.launch.kube_pods import AgentPods
@@ -47,6 +46,7 @@ from everstep.elastic.launch.same_job import check_code, check_folders, check_se
 from everstep.elastic.launch.signals import StopSignals, on_stop_signals
 from everstep.elastic.launch.stored_job import Notify, read_agents, tell_if_over
 from everstep.elastic.linux.addresses import interface_variables
+from everstep.elastic.linux.tasks import cancel, running
 from everstep.elastic.linux.threads import in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.keys import (
@@ -233,11 +233,8 @@ async def run_while_usable(
         )
         agent.give_up_host()
 
-    watching = asyncio.create_task(keep_running("Watching for a broken host", give_up_if_broken))
-    try:
+    async with running(keep_running("Watching for a broken host", give_up_if_broken)):
         departure = await agent.run()
-    finally:
-        await cancel(watching)
     if waited and agent.stop is None:
         await watch.record(node, os.environ.get(POD_UID, ""), waited)
         agent.awaits_replacement = True

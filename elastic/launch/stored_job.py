@@ -44,6 +44,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.messages.requests import ASKED, StoppedBy
 from everstep.elastic.store.held_keys import held
+from everstep.elastic.store.messages import read_message, read_messages
 from everstep.elastic.store.port import (
     AlreadyExists,
     Change,
@@ -260,9 +261,7 @@ async def is_leader(store: Store, job: str, controller: str) -> bool:
 
 async def read_agents(store: Store, job: str) -> list[AgentRecord]:
     """Return the records of the job's live agents."""
-    found = await store.get_prefix(job_prefix(job) + AGENTS)
-    messages = (decode(job, key, value) for key, value in found.values.items())
-    return [message for message in messages if isinstance(message, AgentRecord)]
+    return await read_messages(store, job, job_prefix(job) + AGENTS, AgentRecord)
 
 
 async def is_stopped_by_user(store: Store, job: str) -> bool:
@@ -273,9 +272,7 @@ async def is_stopped_by_user(store: Store, job: str) -> bool:
 
 async def latest_stop_request(store: Store, job: str) -> StopRequested | None:
     """Return the latest request to end `job`, if there is one."""
-    key = key_of(job, StopRequested(ASKED))
-    request = decode(job, key, value) if (value := await store.get(key)) else None
-    return request if isinstance(request, StopRequested) else None
+    return await read_message(store, job, key_of(job, StopRequested(ASKED)), StopRequested)
 
 
 async def nodes_on_host(store: Store, job: str, host: str) -> list[int]:

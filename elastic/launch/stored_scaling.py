@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 
 from everstep.elastic.controller.state.scaling import scale_entry
 from everstep.elastic.launch.stored_job import NoJob, over_message, read_job
+from everstep.elastic.linux.tasks import running
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry
 from everstep.elastic.protocol.keys import decode, encode, key_of
@@ -38,10 +39,5 @@ async def scale_answers(
                 case Stop(reason, outcome):
                     entries.put_nowait(FinishEntry(outcome=outcome, reason=reason))
 
-    watches = [asyncio.create_task(follow(kind)) for kind in (ScaleState(), Stop("", ""))]
-    try:
+    async with running(follow(ScaleState()), follow(Stop("", ""))):
         yield entries
-    finally:
-        for watch in watches:
-            watch.cancel()
-        await asyncio.gather(*watches, return_exceptions=True)

@@ -35,6 +35,7 @@ from everstep.elastic.protocol.messages import (
     UserCodeSlow,
 )
 from everstep.elastic.protocol.plan import Plan
+from everstep.elastic.run_files.full_speed import FULL
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.incident_history import IncidentHistory
 from everstep.elastic.run_files.job_stats import ENDED, Condition
@@ -45,7 +46,6 @@ from everstep.elastic.run_files.status import (
     JobStatus,
     LostGpu,
 )
-from everstep.elastic.run_files.time_breakdown import FULL
 from everstep.elastic.run_files.trained import notice_of
 from everstep.elastic.store.port import Store
 from everstep.ntp.layout.coordinate import Coordinate

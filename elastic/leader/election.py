@@ -18,6 +18,7 @@ import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from everstep.elastic.linux.tasks import running
 from everstep.elastic.protocol.keys import leader_key, writer_key
 from everstep.elastic.store.port import Guard, GuardFailed, Lease, Store, create_when_free
 
@@ -104,13 +105,9 @@ async def elected(
     claim_seconds = lease_seconds / 2
     earlier = _EarlierClaim(store, job)
     lease = await store.lease(lease_seconds)
-    following = asyncio.create_task(earlier.follow())
     try:
-        try:
+        async with running(earlier.follow()):
             created = await create_when_free(store, key, name.encode(), lease)
-        finally:
-            following.cancel()
-            await asyncio.gather(following, return_exceptions=True)
         await earlier.outwait(claim_seconds)
         leadership = Leadership(store, job, Guard(key, created), lease, claim_seconds)
         try:

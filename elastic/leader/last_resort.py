@@ -28,6 +28,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.plan_history import history_of
 from everstep.elastic.run_files.own_errors import Backoff
+from everstep.elastic.store.messages import has_plan
 from everstep.elastic.store.port import AlreadyExists, Guard, Store
 from everstep.health.formatting import counted, duration
 
@@ -206,4 +207,4 @@ class LastResort:
 
     async def has_begun(self) -> bool:
         """Return whether the job has a plan, so that ranks may be training."""
-        return bool((await self._store.get_prefix(f"{job_prefix(self._job)}plan/")).values)
+        return await has_plan(self._store, self._job)

@@ -130,7 +130,9 @@ class LiveStatus:
             advice = "" if attention.urgency is Urgency.NONE else attention.advice
             attention = Attention(attention.is_training, Urgency.NOW, f"{repair} {advice}".strip())
         launched_at = stats.started_at or self._began_at
-        return Sight(status, attention, launched_at, stats.history.incidents, stats.checkpoints)
+        return Sight(
+            status, attention, launched_at, stats.history.incidents, stats.saves.checkpoints
+        )
 
     def public(self, text: str) -> str:
         """Return `text` without the job's secrets. Any thread may call this."""

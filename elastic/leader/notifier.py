@@ -29,6 +29,7 @@ from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.leader.live_status import LiveStatus, read_history
 from everstep.elastic.leader.news import News, Sight, for_launch, is_due
 from everstep.elastic.leader.notify_command import run_command, without_place_in_job
+from everstep.elastic.linux.tasks import cancel
 from everstep.elastic.linux.threads import Threads, in_thread
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry, NotifyFailedEntry
@@ -163,8 +164,7 @@ class Notifier:
             await self.tell_end(written.result() if written.done() else finish, is_in_a_hurry)
             return await written
         finally:
-            written.cancel()
-            await asyncio.gather(written, return_exceptions=True)
+            await cancel(written)
 
     async def tell_end(self, finish: Finish, is_in_a_hurry: Callable[[], bool]) -> None:
         """Send the last messages, for a limited time. Raises GuardFailed or LeaseLost."""
@@ -285,8 +285,7 @@ class _Messenger:
 
     async def close(self) -> None:
         self._is_cut_off.set()
-        self.running.cancel()
-        await asyncio.gather(self.running, return_exceptions=True)
+        await cancel(self.running)
 
     async def _run(self) -> None:
         news = None

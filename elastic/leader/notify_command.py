@@ -12,6 +12,7 @@ import time
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 
+from everstep.elastic.linux.log_copier import events_of
 from everstep.elastic.linux.system_calls import memfd_create
 from everstep.health.formatting import duration
 
@@ -114,14 +115,14 @@ def _run(
         while True:
             status = process.poll()
             wait = LOOK_SECONDS if status is None else 0.0
-            if _events(process.stdout.fileno(), wait):
+            if events_of(process.stdout.fileno(), wait):
                 more = os.read(process.stdout.fileno(), 1 << 16)
                 output = (output + more)[-TAIL_BYTES:]
                 time.sleep(READ_SECONDS if more else wait)
             if status is not None:
                 with suppress(BrokenPipeError):
                     guard.stdin.write(b"\n")
-                if not _events(process.stdout.fileno(), 0.0) & select.POLLHUP:
+                if not events_of(process.stdout.fileno()) & select.POLLHUP:
                     subprocess.call(
                         [SHELL, "-c", _DRAIN], stdin=process.stdout, cwd="/", process_group=0
                     )
@@ -135,10 +136,3 @@ def _run(
                 # It may have left the group.
                 process.kill()
                 return None, output
-
-
-def _events(descriptor: int, seconds: float) -> int:
-    # A large job's controller has more descriptors than select() takes.
-    polled = select.poll()
-    polled.register(descriptor, select.POLLIN)
-    return dict(polled.poll(seconds * 1000)).get(descriptor, 0)

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from everstep.elastic.leader.agent_connections import AwaitRefusal, Contact
+from everstep.elastic.linux.tasks import running
 from everstep.elastic.protocol.keys import (
     AGENTS,
     agent_key,
@@ -25,6 +26,7 @@ from everstep.elastic.protocol.keys import (
     stop_key,
 )
 from everstep.elastic.protocol.messages import AgentRecord
+from everstep.elastic.store.messages import watch_messages
 from everstep.elastic.store.port import Guard, Snapshot, Store
 
 LOOK_SECONDS = 0.25
@@ -138,22 +140,17 @@ class RollCall:
                     self.record_absent(life, found.revision)
             if not self._absent:
                 return found
-            following = asyncio.create_task(self._follow_returns(found.revision))
-            try:
+            async with running(self._follow_returns(found.revision)):
                 while self._absent:
                     await asyncio.sleep(LOOK_SECONDS)
                     for life in await self.overdue():
                         await self.drop(life)
-            finally:
-                following.cancel()
-                await asyncio.gather(following, return_exceptions=True)
             await self.aclose()
 
     async def _follow_returns(self, after: int) -> None:
-        async for change in self._store.watch(job_prefix(self._job) + AGENTS, after=after):
-            record = decode(self._job, change.key, change.value) if change.value else None
-            if isinstance(record, AgentRecord):
-                self.record_present(Life(record.node, record.life))
+        agents = job_prefix(self._job) + AGENTS
+        async for record in watch_messages(self._store, self._job, agents, AgentRecord, after):
+            self.record_present(Life(record.node, record.life))
 
     def _due(self) -> list[Life]:
         most = self._lease_seconds / LOOK_SECONDS

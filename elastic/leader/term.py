@@ -33,7 +33,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from functools import partial
-from typing import Any, TypeGuard
+from typing import TypeGuard
 
 from everstep.elastic.controller.base.events import (
     AgentGone,
@@ -58,6 +58,7 @@ from everstep.elastic.leader.save_location import (
     SaveLocation,
     SnapshotFinder,
 )
+from everstep.elastic.linux.tasks import running
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FaultRefusedEntry
 from everstep.elastic.protocol.journal.job import WallClockSetEntry
@@ -182,25 +183,16 @@ class Term:
         changes = self._store.watch(job_prefix(self._job), after=self._handled)
         for record in self._agents:
             self._record_present(record)
-        working = asyncio.create_task(self._work())
-        background = [
-            asyncio.create_task(self._feed(changes)),
-            asyncio.create_task(self._tick()),
-            asyncio.create_task(self._until_lost()),
-        ]
+        jobs = [self._feed(changes), self._tick(), self._until_lost()]
         if self._finder is not None:
-            background.append(asyncio.create_task(self._finder.run()))
-        try:
+            jobs.append(self._finder.run())
+        async with running(self._work(), *jobs) as (working, *background):
             await asyncio.wait([working, *background], return_when=asyncio.FIRST_COMPLETED)
             for task in background:
                 if task.done() and not working.done():
                     task.result()
-            return await working
-        finally:
-            everything: list[asyncio.Task[Any]] = [working, *background]
-            for pending in everything:
-                pending.cancel()
-            await asyncio.gather(*everything, return_exceptions=True)
+            finish: Finish = await working
+            return finish
 
     async def conclude(self, finish: Finish) -> None:
         """Finish writing the run's files, if the previous leader died just after the job ended.

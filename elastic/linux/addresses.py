@@ -6,9 +6,11 @@ resolves to loopback or to the slow management network.
 
 from __future__ import annotations
 
+import asyncio
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from ipaddress import ip_address, ip_interface, ip_network
 from pathlib import Path
 
@@ -113,6 +115,24 @@ def resolved(host: str) -> str:
     with suppress(OSError):
         return _addresses_of(host)[0]
     return host
+
+
+async def connection_error(host: str, port: int, seconds: float) -> OSError | None:
+    """Return why no connection to a port can be made within `seconds`, or None if one can."""
+    try:
+        _, writer = await asyncio.wait_for(asyncio.open_connection(host, port), seconds)
+    except OSError as error:
+        return error
+    writer.close()
+    return None
+
+
+def two_free_ports(host: str) -> tuple[int, int]:
+    """Return two ports of `host` that are currently free. They are not reserved."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listen = partial(socket.create_server, (host, 0), family=family)
+    with listen() as first, listen() as second:
+        return first.getsockname()[1], second.getsockname()[1]
 
 
 def _addresses_of(host: str) -> list[str]:

@@ -87,12 +87,12 @@ def has_hard_links(folder: Path) -> bool:
 
 def is_on_overlay(folder: Path) -> bool:
     """Return whether a directory, which need not exist, is in a container's own file system."""
-    return "overlay" in _kind_of(folder)
+    return "overlay" in kind_of(folder)
 
 
 def is_on_this_node(folder: Path) -> bool:
     """Return whether a directory, which need not exist, is known to be on no shared storage."""
-    return _kind_of(folder).startswith(
+    return kind_of(folder).startswith(
         ("overlay", "fuse.fuse-overlay", "tmpfs", "ext", "xfs", "btrfs")
     )
 
@@ -122,11 +122,12 @@ class Place(NamedTuple):
         if not self.inode or not original.inode or self.inode == original.inode:
             return False
         # The clients of these file systems may each make up their own inode numbers.
-        may_differ = _kind_of(Path(self.path)).startswith(("fuse", "cifs", "smb", "9p", "virtiofs"))
+        may_differ = kind_of(Path(self.path)).startswith(("fuse", "cifs", "smb", "9p", "virtiofs"))
         return self.path != original.path or not may_differ
 
 
-def _kind_of(folder: Path) -> str:
+def kind_of(folder: Path) -> str:
+    """Return the type of the file system that has a path, such as ext4, or "" if it is unknown."""
     path = Path(os.path.realpath(folder))
     with suppress(OSError):
         kinds = {Path(mount.mountpoint): mount.fstype for mount in psutil.disk_partitions(all=True)}

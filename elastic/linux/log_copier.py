@@ -88,11 +88,12 @@ def drain(pipe: int, spool: int) -> bool:
     return bool(part)
 
 
-def events_of(pipe: int) -> int:
-    """Return what `poll` says of a pipe right now: POLLIN for output, POLLHUP without writers."""
+def events_of(pipe: int, seconds: float = 0.0) -> int:
+    """Wait up to `seconds` for POLLIN (output, or a pidfd's exit) or POLLHUP (no writers)."""
+    # A large job's controller has more descriptors than select() takes.
     poll = select.poll()
     poll.register(pipe, select.POLLIN)
-    return dict(poll.poll(0)).get(pipe, 0)
+    return dict(poll.poll(seconds * 1000)).get(pipe, 0)
 
 
 def _abandon(pipe: int) -> None:

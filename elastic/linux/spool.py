@@ -34,6 +34,7 @@ from pathlib import Path
 from everstep.elastic.linux import log_copier
 from everstep.elastic.linux.storage_waits import waits_below
 from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.linux.threads import start_thread
 
 PATIENCE_SECONDS = 10.0
 """How long `flush_logs` waits for logs that take no output."""
@@ -76,9 +77,8 @@ class PipedSpool:
         self._descriptors = [self.pipe, reader]
         self.path = Path(f"/proc/{os.getpid()}/fd/{reader}")
         """Where the node's processes can read the spool, after `await_spooled`."""
-        thread = threading.Thread(target=_drain, args=(reading, writer), name="spool", daemon=True)
         try:
-            thread.start()
+            start_thread("spool", _drain, reading, writer)
         except RuntimeError:
             # The node is at its limit of processes, so the output goes straight to the spool. The
             # pipe stays open, or a flush would wait for the end of the log.
@@ -317,9 +317,7 @@ class _Copier:
         """Hand the new spools to the copier. What fails now is tried again with the next call."""
         with suppress(OSError, RuntimeError):
             if self._spools and self._thread is None:
-                thread = threading.Thread(target=self._keep, name="log-copier", daemon=True)
-                thread.start()
-                self._thread = thread
+                self._thread = start_thread("log-copier", self._keep)
             if self._control is None:
                 return
             while self._unsent:

@@ -19,7 +19,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from everstep.elastic.linux.storage_waits import children_of, read_proc
+from everstep.elastic.linux.processes import family_of, read_proc
 from everstep.health.probes.process import STACKS_BEGIN, STACKS_END, is_stopped
 
 PRINT_STACKS: Final = signal.SIGURG
@@ -59,18 +59,15 @@ def dump_stacks(pid: int, whose: str, log: int = STDERR) -> None:
     """
     deadline = time.monotonic() + MAX_SECONDS
     _write(log, f"\n{STACKS_BEGIN}{whose}:")
-    processes = [pid]
     thread_counts: dict[int, int] = {}
-    while processes and time.monotonic() < deadline:
-        process = processes.pop(0)
-        with suppress(OSError):
-            names = os.listdir(f"/proc/{process}/task")  # noqa: PTH208
-            threads = [f"/proc/{process}/task/{name}" for name in names]
-            thread_counts[process] = len(threads)
-            processes += children_of(process, threads)
-            _write(log, _heading(process))
-            if thread := next(_responsive(threads), None):
+    for process, threads in family_of(pid):
+        thread_counts[process] = len(threads)
+        _write(log, _heading(process))
+        if thread := next(_responsive(threads), None):
+            with suppress(OSError):
                 _await_dump(thread, deadline)
+        if time.monotonic() >= deadline:
+            break
     # A rank has more threads than its worker, its wrapper, a standby or a data loader.
     rank = max(reversed(thread_counts), key=thread_counts.__getitem__, default=None)
     # py-spy cannot read a stopped process.

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-import psutil
+from everstep.elastic.linux.processes import children_of, read_proc, threads_of
 
 READ_AHEAD: Final = "read-ahead"
 """The name of the threads whose waits hold up nobody."""
@@ -65,12 +65,8 @@ class FileWait(NamedTuple):
 
 def waits_below(pid: int, but: Collection[int] = (), proc: str = "/proc") -> Iterator[FileWait]:
     """Yield the waits of a process and its descendants, without the branches of `but`."""
-    try:
-        threads = os.listdir(f"{proc}/{pid}/task")  # noqa: PTH208
-    except OSError:
-        return
-    folders = [f"{proc}/{pid}/task/{thread}" for thread in threads]
-    for thread, folder in zip(threads, folders, strict=True):
+    folders = threads_of(pid, proc)
+    for folder in folders:
         what = _awaited(folder)
         if what and read_proc(f"{folder}/comm").strip() == READ_AHEAD:
             continue
@@ -78,8 +74,8 @@ def waits_below(pid: int, but: Collection[int] = (), proc: str = "/proc") -> Ite
             sleeps := re.search(r"\nvoluntary\w+:\s*(\d+)", read_proc(f"{folder}/status"))
         ):
             calls = sum(map(int, re.findall(r"sysc[rw]: (\d+)", read_proc(f"{folder}/io"))))
-            yield FileWait(int(thread), what, int(sleeps[1]), calls)
-    for child in children_of(pid, folders):
+            yield FileWait(int(folder.rpartition("/")[2]), what, int(sleeps[1]), calls)
+    for child in children_of(pid, folders) if folders else ():
         if child not in but:
             yield from waits_below(child, but, proc)
 
@@ -102,25 +98,3 @@ def _awaited(thread: str) -> str:
     if call in _BY_NAME or is_lustre or _OF_STORAGE.match(function):
         return "a page of a mapped file" if call == -1 else "a file system call"
     return ""
-
-
-def children_of(pid: int, threads: list[str]) -> list[int]:
-    """Return the children of a process whose `threads` have these folders in /proc."""
-    if os.access("/proc/thread-self/children", os.R_OK):
-        return [int(child) for it in threads for child in read_proc(f"{it}/children").split()]
-    try:
-        return [child.pid for child in psutil.Process(pid).children()]
-    except psutil.Error:
-        return []
-
-
-def read_proc(path: str) -> str:
-    """Return a file of /proc, or "" if its thread has ended or a sandbox hides it."""
-    try:
-        file = os.open(path, os.O_RDONLY)
-        try:
-            return os.read(file, 8192).decode(errors="replace")
-        finally:
-            os.close(file)
-    except OSError:
-        return ""

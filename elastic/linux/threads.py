@@ -14,6 +14,13 @@ Beats = Generator[None, None, None]
 """Keeps a heartbeat file fresh, and yields wherever it pauses."""
 
 
+def start_thread(name: str, work: Callable[..., object], *args: object) -> threading.Thread:
+    """Run `work` in a thread that does not keep the process from ending."""
+    thread = threading.Thread(target=work, name=name, args=args, daemon=True)
+    thread.start()
+    return thread
+
+
 class Threads(Executor):
     """An executor that runs each call in its own daemon thread.
 
@@ -57,8 +64,7 @@ def heartbeat(name: str, beats: Beats, seconds: float, join_seconds: float = 0.0
                 if is_over.wait(seconds):
                     break
 
-    thread = threading.Thread(target=run, name=name, daemon=True)
-    thread.start()
+    thread = start_thread(name, run)
     try:
         yield
     finally:

@@ -12,11 +12,9 @@ import platform
 import signal
 import threading
 from collections.abc import Sequence
-from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
-from everstep.elastic.linux.storage_waits import children_of, read_proc
+from everstep.elastic.linux.processes import family_of, read_proc
 
 Call = tuple[Any, ...]
 """A function of a `ctypes.CDLL`, followed by its arguments, which are integers or addresses."""
@@ -83,15 +81,10 @@ class Tripwire:
 
 def trip(pid: int) -> None:
     """Set off the tripwires of a process and its descendants, since it may be a wrapper."""
-    processes = [pid]
-    while processes:
-        process = processes.pop()
-        with suppress(OSError):
-            threads = list(Path(f"/proc/{process}/task").iterdir())
-            processes += children_of(process, list(map(str, threads)))
-            for thread in threads:
-                if read_proc(f"{thread}/comm").strip() == _NAME:
-                    libc.syscall(_TGKILL, process, int(thread.name), _SIGNAL)
+    for process, threads in family_of(pid):
+        for thread in threads:
+            if read_proc(f"{thread}/comm").strip() == _NAME:
+                libc.syscall(_TGKILL, process, int(thread.rpartition("/")[2]), _SIGNAL)
 
 
 def _chain(first: _Context, calls: Sequence[Call], successor: _Context) -> object:

@@ -54,7 +54,7 @@ def outsider_of(path: Path, group: int, found: os.stat_result | None = None) -> 
     if found.st_mode & stat.S_IWOTH:
         return f"Every user may write {path}."
     is_known = is_insider(found.st_uid, group)
-    # An account may be deleted, or missing in a container. Then the folder must vouch for it.
+    # An account may be deleted, or missing in a container. Then the folder's mode decides.
     if is_known is False or (is_known is None and is_open_to_all(path.resolve().parent)):
         return f"{path} belongs to {name_of_user(found.st_uid)}."
     # With an ACL, this bit is the most that any of its entries grants.

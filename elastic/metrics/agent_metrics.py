@@ -13,11 +13,11 @@ from collections.abc import Iterator, Sequence
 from itertools import product
 
 from prometheus_client import Metric
-from prometheus_client.core import GaugeMetricFamily
 
 from everstep.elastic.agent.agent import AgentStats
-from everstep.elastic.agent.machine import DeviceState, State
-from everstep.elastic.metrics.series import PREFIX, counters, gauge
+from everstep.elastic.agent.devices import DeviceState
+from everstep.elastic.agent.machine import State
+from everstep.elastic.metrics.series import counters, gauge, gauge_table, gauges
 from everstep.elastic.protocol.keys import leader_key
 from everstep.elastic.store.port import Store
 from everstep.health.events import FaultKind
@@ -64,37 +64,28 @@ class StoreProbe:
 
 def agent_families(agents: Sequence[AgentStats]) -> Iterator[Metric]:
     """Yield the metrics of the agents in one process, which usually has a single agent."""
-    states = GaugeMetricFamily(
-        f"{PREFIX}agent_state",
-        "State of the node's agent. The value is 1 for the current state and 0 for all others.",
-        labels=("node", "state"),
-    )
-    workers = GaugeMetricFamily(
-        f"{PREFIX}workers",
-        "Number of worker processes on the node that are ready.",
-        labels=("node",),
-    )
-    lease = GaugeMetricFamily(
-        f"{PREFIX}lease_remaining_seconds",
+    text = "State of the node's agent. The value is 1 for the current state and 0 for all others."
+    states: dict[tuple[str, ...], float] = {
+        (str(agent.node), state): float(state == (agent.state or UNREGISTERED))
+        for agent, state in product(agents, (*State, UNREGISTERED))
+    }
+    yield gauge_table("agent_state", text, ("node", "state"), states)
+    text = "Number of worker processes on the node that are ready."
+    ready = {str(it.node): sum(found in WORKING for found in it.devices.values()) for it in agents}
+    yield gauges("workers", text, "node", ready)
+    text = (
         "Seconds for which the node's agent would stay registered if it lost contact with the "
-        "store now.",
-        labels=("node",),
+        "store now."
     )
-    devices = GaugeMetricFamily(
-        f"{PREFIX}device_state",
-        "State of the GPU. The value is 1 for the current state and 0 for all others.",
-        labels=("device", "state"),
-    )
-    for agent in agents:
-        current = agent.state or UNREGISTERED
-        for state in (*State, UNREGISTERED):
-            states.add_metric((str(agent.node), state), float(state == current))
-        ready = sum(found in WORKING for found in agent.devices.values())
-        workers.add_metric((str(agent.node),), ready)
-        lease.add_metric((str(agent.node),), max(0.0, agent.lease_seconds))
-        for (device, found), possible in product(agent.devices.items(), DeviceState):
-            devices.add_metric((str(device), possible), float(possible == found))
-    yield from (states, workers, lease, devices)
+    leases = {str(agent.node): max(0.0, agent.lease_seconds) for agent in agents}
+    yield gauges("lease_remaining_seconds", text, "node", leases)
+    text = "State of the GPU. The value is 1 for the current state and 0 for all others."
+    states = {
+        (str(device), possible): float(possible == found)
+        for agent in agents
+        for (device, found), possible in product(agent.devices.items(), DeviceState)
+    }
+    yield gauge_table("device_state", text, ("device", "state"), states)
     yield counters(
         "device_failures",
         "Number of failures of the GPU, by kind.",

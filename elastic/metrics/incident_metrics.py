@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from prometheus_client import Metric
 from prometheus_client.core import GaugeMetricFamily
 
-from everstep.elastic.metrics.series import PREFIX, gauge, gauges
+from everstep.elastic.metrics.series import PREFIX, gauge, gauge_table, gauges
 from everstep.elastic.run_files.attention import attention_for, was_stopped_by_user
 from everstep.elastic.run_files.incident import Incident
 from everstep.elastic.run_files.incident_history import KEPT
@@ -48,9 +48,8 @@ def incident_families(stats: JobStats, now: float) -> Iterator[Metric]:
         "Always 1. The labels say whether somebody must act (none, soon or now), and what "
         "`everstep status` advises."
     )
-    family = GaugeMetricFamily(f"{PREFIX}attention", text, labels=["urgency", "advice"])
-    family.add_metric([attention.urgency, attention.advice], 1)
-    yield family
+    labels = attention.urgency, attention.advice
+    yield gauge_table("attention", text, ("urgency", "advice"), {labels: 1})
 
 
 def _described(name: str, text: str, incidents: Sequence[Incident]) -> Metric:

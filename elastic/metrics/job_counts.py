@@ -29,7 +29,8 @@ from everstep.elastic.protocol.journal.training import (
     StepsCorruptEntry,
 )
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.job_stats import MINUTE, JobStats
+from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.run_files.last_hour import MINUTE
 from everstep.elastic.run_files.time_breakdown import RECOVERING, Recovery, State, StepLine
 from everstep.health.events import RANK, FaultKind, Severity
 

@@ -32,7 +32,6 @@ from everstep.elastic.metrics.series import (
     durations,
     gauge,
     gauges,
-    one_of,
 )
 from everstep.elastic.planning.protection import Level, lost_to_bugs
 from everstep.elastic.protocol.bans import Subject
@@ -168,11 +167,13 @@ class JobMetrics:
 
     def _checkpoints(self, now: float) -> Iterator[Metric]:
         stats = self._stats
+        saved = stats.saves.latest
+        given_up = stats.saves.failed
         ages = {}
         failed = {}
-        if stats.saved or stats.failed_save or (stats.started_at and stats.sees_steps):
-            ages["shared"] = max(0.0, now - (stats.saved.at if stats.saved else stats.started_at))
-            failed["shared"] = stats.failed_save.failures if stats.failed_save else 0
+        if saved or given_up or (stats.started_at and stats.sees_steps):
+            ages["shared"] = max(0.0, now - (saved.at if saved else stats.started_at))
+            failed["shared"] = given_up.failures if given_up else 0
         text = (
             "Seconds since the latest checkpoint. Until the first one, it counts from the job's "
             "start. The tier is always shared."
@@ -187,7 +188,7 @@ class JobMetrics:
             "Phase of the job, or its outcome once it has ended. The value is 1 for the current "
             "phase and 0 for all others."
         )
-        yield one_of("phase", text, "phase", PHASES, phase)
+        yield gauges("phase", text, "phase", {it: float(it == phase) for it in PHASES})
         yield counters(
             "state_seconds",
             "Seconds of the run by what they were spent on. The states add up to the wall time, "

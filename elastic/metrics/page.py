@@ -14,7 +14,7 @@ from pathlib import Path
 from prometheus_client import Metric
 
 from everstep.elastic.agent.agent import Agent, AgentStats
-from everstep.elastic.agent.machine import DeviceState
+from everstep.elastic.agent.devices import DeviceState
 from everstep.elastic.metrics.agent_metrics import WORKING, StoreProbe, agent_families
 from everstep.elastic.metrics.job_metrics import JobMetrics
 from everstep.elastic.metrics.series import gauge

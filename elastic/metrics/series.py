@@ -42,15 +42,17 @@ def gauge(name: str, text: str, value: float) -> Metric:
 
 def gauges(name: str, text: str, label: str, values: Mapping[str, float]) -> Metric:
     """Return a gauge with one series for each value of a label."""
-    found = GaugeMetricFamily(PREFIX + name, text, labels=[label])
-    for label_value, value in values.items():
-        found.add_metric([label_value], value)
+    return gauge_table(name, text, [label], {(key,): value for key, value in values.items()})
+
+
+def gauge_table(
+    name: str, text: str, labels: Sequence[str], values: Mapping[tuple[str, ...], float]
+) -> Metric:
+    """Return a gauge with one series for each combination of labels."""
+    found = GaugeMetricFamily(PREFIX + name, text, labels=labels)
+    for key, value in values.items():
+        found.add_metric(key, value)
     return found
-
-
-def one_of(name: str, text: str, label: str, values: Iterable[str], present: str) -> Metric:
-    """Return a gauge that is 1 for the `present` value of a label, and 0 for the other values."""
-    return gauges(name, text, label, {value: float(value == present) for value in values})
 
 
 def counter(name: str, text: str, value: float) -> Metric:

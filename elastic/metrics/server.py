@@ -25,6 +25,7 @@ from prometheus_client import CollectorRegistry, Metric, ProcessCollector, make_
 from prometheus_client.registry import Collector
 
 from everstep.elastic.config.metrics import MetricsConfig
+from everstep.elastic.linux.threads import start_thread
 
 MAX_WAIT_SECONDS = 60.0
 """The longest wait for a final scrape. Prometheus usually scrapes every 15 to 60 s."""
@@ -81,10 +82,7 @@ class MetricsServer:
             )
             self._server.before_request = _Certificate(context, config.cert, config.key).refresh
         self.port = self._server.server_port
-        self._thread = threading.Thread(
-            target=self._server.serve_forever, name="metrics", daemon=True
-        )
-        self._thread.start()
+        start_thread("metrics", self._server.serve_forever)
 
     def close(self, *, waits: bool = False) -> None:
         """Stop serving. With `waits`, first wait until every regular scraper has read again."""

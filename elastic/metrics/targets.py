@@ -26,5 +26,4 @@ def write_target(run_dir: Path, name: str, role: str, address: str, port: int) -
     labels = {"everstep": role, "__param_run": str(run_dir)}
     path = run_dir / "prometheus" / f"{name}.json"
     check_replaceable(run_dir, [f"prometheus/{path.name}"])
-    path.parent.mkdir(parents=True, exist_ok=True)
     replace_file(path, json.dumps([{"targets": [target], "labels": labels}]).encode())

@@ -35,6 +35,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from everstep.elastic.linux.tasks import cancel, running
 from everstep.elastic.wire.frames import HEADER, PING, frame, log_first_rejection
 from everstep.elastic.wire.signatures import (
     CHALLENGE_BYTES,
@@ -136,9 +137,7 @@ class RendezvousServer:
             self._server.close()
         for writer in self._connections.values():
             writer.transport.abort()
-        for task in self._connections:
-            task.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
+        await cancel(*self._connections)
 
     async def _ask_peer(self, address: str, request: msgspec.Struct) -> bytes:
         """Return the response of the same server on another node. Raises ConnectionError."""
@@ -213,18 +212,12 @@ class RendezvousServer:
         if request.key in self._values:
             return
         arrival = self._fetch(request) if request.source else self._written[request.key].wait()
-        written = asyncio.create_task(arrival)
         # A waiting client sends nothing, so this read returns only if the client disconnects.
-        hung_up = asyncio.create_task(reader.read(1))
-        try:
+        async with running(arrival, reader.read(1)) as (written, hung_up):
             await asyncio.wait([written, hung_up], return_when=asyncio.FIRST_COMPLETED)
             if not written.done():
                 raise ConnectionError("the client disconnected")
             written.result()
-        finally:
-            written.cancel()
-            hung_up.cancel()
-            await asyncio.gather(written, hung_up, return_exceptions=True)
 
     async def _fetch(self, request: Await) -> None:
         async with self._fetching.setdefault(request.key, asyncio.Lock()):

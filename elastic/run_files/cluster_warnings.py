@@ -18,7 +18,6 @@ def write_warnings(run_dir: Path, warnings: Sequence[str]) -> None:
     path = run_dir / FILE
     with suppress(OSError):
         if warnings or path.stat().st_size:
-            path.parent.mkdir(parents=True, exist_ok=True)
             replace_file(path, "\n".join(warnings).encode())
 
 

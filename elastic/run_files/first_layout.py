@@ -20,7 +20,7 @@ from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.run_files.flag_record import ARGUMENTS
-from everstep.elastic.run_files.time_breakdown import FULL
+from everstep.elastic.run_files.full_speed import FULL
 
 _SIZE_FLAG = re.compile(r"(context|expert.model|expert.tensor).parallel.size")
 """The sizes that a plan does not show."""

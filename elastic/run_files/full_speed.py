@@ -14,6 +14,9 @@ from typing import NamedTuple
 from everstep.elastic.run_files.running_median import RunningMedian
 from everstep.elastic.run_files.speed_record import Slowdown, SpeedRecord
 
+FULL = 0.9999
+"""The relative throughput of a plan in which no GPU is missing. The journal rounds it to four
+digits."""
 ENOUGH = 2
 """The number of steps with all GPUs after which measurements replace the planner's estimate of the
 step time."""

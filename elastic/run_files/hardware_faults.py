@@ -1,9 +1,11 @@
-"""Tells the failures that prove bad hardware from those that software can cause. Pure."""
+"""Tells the failures that prove bad hardware from those of software or of an injection. Pure."""
 
 from __future__ import annotations
 
+from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import (
     FailureEntry,
+    FaultHealedEntry,
     FaultInjectedEntry,
     StragglerEntry,
 )
@@ -34,6 +36,20 @@ def is_hardware_fault(
         failed_burn_in = entry.scope == Scope.DEVICE
         return is_named or failed_burn_in
     return bool(entry.is_host_silent)
+
+
+def follow_injected(injected: dict[str, int], entry: JournalEntry) -> None:
+    """Update the `injected` fault that may still affect a live worker, by GPU."""
+    match entry:
+        case FaultInjectedEntry(member=str(member)):
+            injected[member.partition("#")[0]] = entry.fault
+        case FailureEntry(fault=None, device=str(device)) if entry.kind != FaultKind.STRAGGLER:
+            injected.pop(device, None)
+        case StragglerEntry() if entry.slowness <= 1.0:
+            injected.pop(entry.device, None)
+        case FaultHealedEntry() | FailureEntry(member=str()):
+            for gpu in [gpu for gpu, fault in injected.items() if fault == entry.fault]:
+                del injected[gpu]
 
 
 def _has_injected_fault(device: str, earlier: Journaled) -> bool:

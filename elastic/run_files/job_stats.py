@@ -20,21 +20,16 @@ from everstep.elastic.planning.protection import Level, Obstacles, Protection
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.bans import Ban, bans_for_mismatches
 from everstep.elastic.protocol.journal.checkpoints import (
-    CheckpointEntry,
-    CheckpointGivenUpEntry,
     NoSnapshotsEntry,
     OwnFilesEntry,
     SnapshotCostEntry,
     SnapshotIntervalEntry,
-    SnapshotWrittenEntry,
 )
 from everstep.elastic.protocol.journal.entry import FORMAT, JournalEntry, UnknownEntry
 from everstep.elastic.protocol.journal.failures import (
     BansEntry,
     DeviceSpeedsEntry,
     FailureEntry,
-    FaultHealedEntry,
-    FaultInjectedEntry,
     HangEntry,
     PodTroubleEntry,
     QuarantinedEntry,
@@ -81,28 +76,28 @@ from everstep.elastic.protocol.journal.training import (
     NonFiniteEntry,
     RollbackEntry,
     ScriptErrorEntry,
-    StepsCorruptEntry,
     UserCodeReturnedEntry,
     UserCodeSlowEntry,
 )
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.first_layout import LayoutHistory
 from everstep.elastic.run_files.flag_record import FlagRecord
+from everstep.elastic.run_files.full_speed import FULL
+from everstep.elastic.run_files.hardware_faults import follow_injected
 from everstep.elastic.run_files.incident_history import IncidentHistory
+from everstep.elastic.run_files.last_hour import LastHour
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.proof_history import ProofHistory
+from everstep.elastic.run_files.save_history import SaveHistory
 from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.step_seconds import StepSeconds
-from everstep.elastic.run_files.time_breakdown import FULL, State, StepLine, TimeBreakdown, goodput
+from everstep.elastic.run_files.time_breakdown import StepLine, TimeBreakdown, goodput
 from everstep.elastic.run_files.turns import Turns
-from everstep.health.events import FaultKind
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry
 """The journal entries that describe failures and their recoveries."""
 KEPT = 256
 """The number of recent journal entries about failures and recoveries that are kept."""
-MINUTE = 60.0
-HOUR = 3600.0
 
 
 class NewerJournal(ValueError):
@@ -170,6 +165,7 @@ class JobStats:
     recent: RecentSteps = field(default_factory=RecentSteps)
     spikes: SpikeHistory = field(default_factory=SpikeHistory)
     proofs: ProofHistory = field(default_factory=ProofHistory)
+    saves: SaveHistory = field(default_factory=SaveHistory)
     history: IncidentHistory = field(default_factory=partial(IncidentHistory, keeps_all=True))
     turns: Turns = field(default_factory=Turns)
     plan: PlanEntry | None = None
@@ -179,12 +175,6 @@ class JobStats:
     best_throughput: float = 0.0
     """The highest throughput of any plan that has committed a step since the job's last start."""
     step_seconds: StepSeconds = field(default_factory=StepSeconds)
-    saved: CheckpointEntry | None = None
-    """The journal entry of the latest checkpoint."""
-    written: SnapshotWrittenEntry | None = None
-    """The snapshot on disk, unless a checkpoint or a rollback has superseded it."""
-    failed_save: CheckpointGivenUpEntry | None = None
-    """The latest failed save, if none has succeeded since."""
     last_at: float = 0.0
     workers: int = 0
     """The number of workers when all GPUs are present."""
@@ -257,23 +247,17 @@ class JobStats:
     """The number of journal entries of each event type that this version does not know."""
     clock_skew: float = 0.0
     """The largest backward jump in journal times, or change of a wall clock, in seconds."""
-    _checkpoints: deque[CheckpointEntry] = field(default_factory=lambda: deque(maxlen=KEPT))
     _best_level: Level = Level.RESTARTS
     """The highest level at which the job has begun to train since its last start or update."""
     _trained: TrainedNotice | None = None
     _first_replicas: int | None = None
     _journal_at: float = 0.0
-    _hour: deque[tuple[float, dict[State, float]]] = field(default_factory=deque)
+    _last_hour: LastHour = field(default_factory=LastHour)
 
     @property
     def updated(self) -> Mapping[str, Any]:
         """The settings that `everstep update` has changed, by their dotted names."""
         return self.flags.updated
-
-    @property
-    def checkpoints(self) -> Sequence[CheckpointEntry]:
-        """The latest checkpoints that are not known to be corrupt, oldest first."""
-        return self._checkpoints
 
     @property
     def sees_steps(self) -> bool:
@@ -353,10 +337,11 @@ class JobStats:
         self.time_breakdown.add(entry)
         self.spikes.add(entry)
         self.proofs.add(entry)
+        self.saves.add(entry)
         self.history.add(entry)
         self.flags.add(entry)
         self.layouts.add(entry)
-        self._follow_injected(entry)
+        follow_injected(self.injected, entry)
         if not isinstance(entry, _AT_ITS_STEP):
             self.clock_skew = max(self.clock_skew, self._journal_at - at)
             self._journal_at = at
@@ -391,24 +376,8 @@ class JobStats:
                 if entry.device is not None:
                     self.lost[gpu := entry.member.partition("#")[0]] = entry
                     self.slowest.pop(gpu, None)
-            case CheckpointEntry():
-                self.saved = entry
-                self.failed_save = None
-                self._checkpoints.append(entry)
-                if self.written and self.written.step <= entry.step:
-                    self.written = None
-            case SnapshotWrittenEntry():
-                self.written = entry
-            case StepsCorruptEntry():
-                if self.written and self.written.step >= entry.step:
-                    self.written = None
-                kept = [saved for saved in self._checkpoints if saved.step < entry.step]
-                self._checkpoints = deque(kept, maxlen=KEPT)
-                self.saved = kept[-1] if kept else None
             case RollbackEntry() if self.condition in ENDED:
                 self.reason += f"; it was then rolled back to iteration {entry.resume_step}"
-            case CheckpointGivenUpEntry():
-                self.failed_save = entry
             case WorkersReadyEntry():
                 self.ready[entry.node] = tuple(entry.ready)
                 self.degraded[entry.node] = tuple(entry.degraded or ())
@@ -505,15 +474,9 @@ class JobStats:
         """Add a journal entry or a list of step lines."""
         if isinstance(batch, JournalEntry):
             self.add(batch)
-        elif batch[-1]["at"] < now - HOUR:
-            self._add_steps(batch)
         else:
-            # The goodput of the last hour needs the totals of each minute.
-            first = 0
-            for stop, line in enumerate(batch, start=1):
-                if stop == len(batch) or self._is_new_minute(line["at"]):
-                    self._add_steps(batch[first:stop])
-                    first = stop
+            for lines in self._last_hour.parts(batch, now):
+                self._add_steps(lines)
 
     def return_to(self, line: StepLine | None) -> None:
         """Make `line` the latest again, after a rollback has discarded the steps that followed."""
@@ -526,16 +489,9 @@ class JobStats:
 
     def goodput_of_last_hour(self, now: float) -> float | None:
         """Return the goodput of the hour before `now`, or None if the job has ended."""
-        return None if self.condition in ENDED else goodput(self.seconds_of_last_hour(now))
-
-    def seconds_of_last_hour(self, now: float) -> dict[State, float]:
-        """Return the time breakdown of the hour before `now`, or since the launch if shorter."""
-        before = dict.fromkeys(State, 0.0)
-        begun = now - HOUR
-        if self._hour and self._hour[0][0] <= begun + MINUTE:
-            _, before = min(self._hour, key=lambda minute: abs(minute[0] - begun))
-        totals = self.time_breakdown.seconds(now)
-        return {state: total - before[state] for state, total in totals.items()}
+        if self.condition in ENDED:
+            return None
+        return goodput(self._last_hour.seconds(self.time_breakdown, now))
 
     def _start(self, entry: StartEntry | RestartEntry) -> None:
         """Reset the statistics that belong to one start of the job."""
@@ -581,17 +537,6 @@ class JobStats:
         self.replicas = self.asked = self.kept = None
         self._enter(Condition.STARTING, entry.at, reason, PHASES[0])
 
-    def _follow_injected(self, entry: JournalEntry) -> None:
-        match entry:
-            case FaultInjectedEntry(member=str(member)):
-                self.injected[member.partition("#")[0]] = entry.fault
-            case FailureEntry(fault=None, device=str(device)) if entry.kind != FaultKind.STRAGGLER:
-                self.injected.pop(device, None)
-            case StragglerEntry() if entry.slowness <= 1.0:
-                self.injected.pop(entry.device, None)
-            case FaultHealedEntry() | FailureEntry(member=str()):
-                self.injected = {gpu: it for gpu, it in self.injected.items() if it != entry.fault}
-
     def _update_lost(self, entry: WorkersReadyEntry) -> None:
         for member in entry.ready:
             device = member.partition("#")[0]
@@ -630,11 +575,6 @@ class JobStats:
         self.turns.add_plan(plan, len(self.members), self.workers, uuids)
 
     def _add_steps(self, lines: Sequence[StepLine]) -> None:
-        """Add lines of steps.jsonl to the statistics.
-
-        Once a minute, this also remembers how the job has spent its time so far, such as on
-        training or on recovery. The last hour of those totals gives the recent goodput.
-        """
         self.line = lines[-1]
         at = lines[-1]["at"]
         self.last_at = max(self.last_at, at)
@@ -645,11 +585,4 @@ class JobStats:
         self.recent.add(lines)
         self.step_seconds.extend(lines[0]["step"], [line.get("seconds") or 0.0 for line in lines])
         self.spikes.add_step(self.line)
-        if not self._is_new_minute(at):
-            return
-        self._hour.append((at, self.time_breakdown.seconds(at)))
-        while len(self._hour) > 1 and self._hour[1][0] <= at - HOUR:
-            self._hour.popleft()
-
-    def _is_new_minute(self, at: float) -> bool:
-        return not self._hour or at - self._hour[-1][0] >= MINUTE
+        self._last_hour.note(self.time_breakdown, at)

@@ -17,7 +17,8 @@ from typing import Final, NamedTuple
 
 from everstep.elastic.run_files.blame import Blame, Stretch, stretches
 from everstep.elastic.run_files.incident import KILLED, Incident
-from everstep.elastic.run_files.job_stats import HOUR, JobStats
+from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.run_files.last_hour import HOUR
 from everstep.elastic.run_files.timeline import Period
 from everstep.elastic.run_files.turns import Cause, Turn, TurnKind
 

@@ -18,7 +18,6 @@ def note_not_started(run_dir: Path, why: str) -> None:
     path = run_dir / NOTE
     with suppress(OSError):
         if why:
-            path.parent.mkdir(parents=True, exist_ok=True)
             replace_file(path, why.encode(errors="replace"))
         else:
             path.unlink()

@@ -28,6 +28,7 @@ import msgspec
 
 from everstep.elastic.linux.log_copier import DROPPED
 from everstep.elastic.linux.spool import flush_logs
+from everstep.elastic.linux.threads import start_thread
 from everstep.elastic.run_files.output import worker_list
 from everstep.elastic.run_files.tail import Tail
 from everstep.health.probes.process import STACKS_BEGIN, STACKS_END
@@ -264,8 +265,7 @@ def passed_on(
             while not said.empty():
                 write(f"{said.get()}\n")
 
-    thread = threading.Thread(target=follow, name="script-output", daemon=True)
-    thread.start()
+    thread = start_thread("script-output", follow)
     try:
         yield said.put
     finally:

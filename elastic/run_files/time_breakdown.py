@@ -55,9 +55,6 @@ from everstep.elastic.run_files.workloads import Workload, Workloads
 
 StepLine = Mapping[str, Any]
 """A line of steps.jsonl."""
-FULL = 0.9999
-"""The relative throughput of a plan in which no GPU is missing. The journal rounds it to four
-digits."""
 WARM_STEPS = 5
 """The number of initial step time measurements after each of which earlier, slower steps are
 reclassified as warm-up."""
@@ -123,19 +120,6 @@ class _Mark(NamedTuple):
     discards: bool | None = None
 
 
-class _Generation(NamedTuple):
-    """The properties of a plan that are needed to classify the time of its steps.
-
-    `size` is the number of replicas, or 0 in a job of fixed size. If steps may run a smaller batch
-    and leave the remaining samples to later ones, the steps whose samples lie within `varied` defer
-    or catch up, unlike those of a ramp.
-    """
-
-    strength: Strength = Strength()
-    size: int = 0
-    varied: tuple[int, int] | None = None
-
-
 class _Commit(NamedTuple):
     """A finished step whose time has not been classified (as training, recovery and so on) yet.
 
@@ -198,9 +182,6 @@ class TimeBreakdown:
     _failures: list[FailureEntry] = field(default_factory=list)
     # The saves, by the step that waited for them.
     _saves: dict[int, CheckpointEntry] = field(default_factory=dict)
-    _generations: dict[int, _Generation] = field(default_factory=dict)
-    # The largest batch of any plan since the job's last start.
-    _batch: int = 0
     _workloads: Workloads = field(default_factory=Workloads)
     # The steps from this one on have the current workload.
     _first_step: int = 0
@@ -330,7 +311,7 @@ class TimeBreakdown:
                 last = self._commit_of(lines[-1])
                 # Batch ramps never revert, so the steps between have this workload too.
                 is_alike = (last.workload, last.strength) == (before.workload, before.strength)
-                if is_alike and not self._generations.get(line["generation"], _Generation()).varied:
+                if is_alike and not self._workloads.varies(line["generation"]):
                     self._settle_work(
                         [earlier.at for earlier in lines[index - 1 : -1]], before.strength
                     )
@@ -341,15 +322,7 @@ class TimeBreakdown:
     # Entries.
 
     def _plan(self, plan: PlanEntry) -> None:
-        batch = sum(plan.batch_split)
-        deferred = plan.deferred_samples or 0
-        self._batch = max(self._batch, batch + deferred)
-        share = batch / self._batch if deferred else 1.0
-        strength = Strength(1.0 if plan.throughput >= FULL else plan.throughput, share)
-        size = plan.full_replicas or 0
-        largest = batch + deferred + (plan.caught_up_samples or 0)
-        varied = (batch, largest) if deferred else None
-        self._generations[plan.generation] = _Generation(strength, size, varied)
+        self._workloads.add_plan(plan)
         self.late_steps = LATE_STEPS if plan.snapshot_copies else 0.0
         if not self._has_begun:
             self._settled_to = min(self._launched_at, plan.at)
@@ -370,20 +343,12 @@ class TimeBreakdown:
         self._settle_next(self._commit_of(line))
 
     def _commit_of(self, line: StepLine) -> _Commit:
-        strength, size, varied = self._generations.get(line["generation"], _Generation())
-        batch = line.get("samples") or self._batch
-        if varied and varied[0] <= (samples := line.get("samples") or 0) <= varied[1]:
-            strength = strength._replace(share=samples / self._batch)
-            batch = self._batch
-        elif varied:
-            strength = strength._replace(share=1.0)
-        if self._workloads.is_warm_up(line["step"]):
-            strength = strength._replace(is_warm_up=True)
+        strength, workload = self._workloads.of_step(line)
         return _Commit(
             line["at"],
             line["step"],
             strength,
-            self._workloads.of_step(line, size, batch),
+            workload,
             valid_seconds=line.get("valid_seconds", 0.0),
             save_seconds=line.get("save_seconds", 0.0),
             generation=line["generation"],
@@ -400,20 +365,10 @@ class TimeBreakdown:
             extend(self.timeline.pauses, Period(self._settled_to, at))
             self._settled_to = max(at, self._settled_to)
         self._is_over = False
-        self._batch = 0
+        self._workloads.forget_batch()
         self._marks.clear()
         self._saves.clear()
         self._state = State.STARTUP
-
-    def _move(self, step: int, source: State, target: State, most: float) -> float:
-        """Reclassify up to `most` seconds of a past step from the activity `source` to `target`.
-
-        Returns the number of seconds that were reclassified.
-        """
-        moved = -self._worth[source].change(step, -most)
-        self._totals[source] -= moved
-        self._totals[target] += moved
-        return moved
 
     def _discard_steps(self, step: int) -> None:
         """Reclassify the time of `step` and all later steps as redone work, after a rollback."""
@@ -502,7 +457,9 @@ class TimeBreakdown:
         The normal step time was not known when those steps ran, and they may have compiled kernels.
         """
         for step, seconds in self._worth[WORK].since(self._first_step):
-            moved = self._move(step, WORK, State.SLOW, max(0.0, seconds - self._speed.seconds))
+            moved = -self._worth[WORK].change(step, -max(0.0, seconds - self._speed.seconds))
+            self._totals[WORK] -= moved
+            self._totals[State.SLOW] += moved
             self._worth[State.SLOW].change(step, moved)
 
     def _is_plain(self, commit: _Commit) -> bool:

@@ -25,7 +25,7 @@ from everstep.elastic.protocol.journal.requests import (
 )
 from everstep.elastic.protocol.journal.training import RollbackEntry
 from everstep.elastic.protocol.plan import Action
-from everstep.elastic.run_files.time_breakdown import FULL
+from everstep.elastic.run_files.full_speed import FULL
 
 
 class Cause(StrEnum):

@@ -18,16 +18,19 @@ import socket
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
+from queue import SimpleQueue
 from typing import Annotated, Any, TypeVar
 
 import msgspec
 
+from everstep.elastic.linux.threads import start_thread
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.snapshots.checksums import (
     MAX_BUFFER_BYTES,
     MAX_INDEX_BYTES,
     Checksums,
     Damaged,
+    blocks_of,
     digest,
 )
 from everstep.elastic.snapshots.commits import MAX_SLOTS
@@ -421,6 +424,25 @@ class Channel:
                 if not count:
                     raise EOFError
                 target = target[count:]
+
+    def receive_and_hash(self, buffer: memoryview) -> bytes:
+        """Receive into `buffer`, and return the digests of its blocks.
+
+        Hashing takes half as long as receiving, so another thread overlaps it with the transfer.
+        """
+        arrived: SimpleQueue[memoryview | None] = SimpleQueue()
+        digests: list[bytes] = []
+        hashing = start_thread(
+            "snapshots", lambda: digests.extend(map(digest, iter(arrived.get, None)))
+        )
+        try:
+            for block in blocks_of(buffer):
+                self.receive_into(block)
+                arrived.put(block)
+        finally:
+            arrived.put(None)
+            hashing.join()
+        return b"".join(digests)
 
     def receive_descriptor(self) -> int:
         """Receive a file descriptor from the peer. The caller must close it."""

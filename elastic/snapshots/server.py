@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import errno
 import logging
-import mmap
 import os
 import socket
 import threading
@@ -23,24 +22,19 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
-from functools import partial
-from queue import SimpleQueue
 from typing import assert_never
 
 import msgspec
 
-from everstep.elastic.checkpoint.paths import path_of
 from everstep.elastic.linux.numa_nodes import allocating_on, avoiding_gpu_memory
-from everstep.elastic.linux.system_calls import memfd_create
+from everstep.elastic.linux.threads import start_thread
 from everstep.elastic.protocol.messages import (
     SnapshotDamaged,
     SnapshotWritten,
-    StepDone,
     WriteSnapshot,
 )
 from everstep.elastic.protocol.snapshots import HeldSnapshot, SnapshotId
-from everstep.elastic.snapshots import files, host_memory
-from everstep.elastic.snapshots.buffers import NAME_PREFIX, fits
+from everstep.elastic.snapshots.buffers import fits
 from everstep.elastic.snapshots.channel import (
     MAX_SAMPLE_BYTES,
     Addresses,
@@ -68,8 +62,6 @@ from everstep.elastic.snapshots.channel import (
 from everstep.elastic.snapshots.checksums import (
     BLOCK_BYTES,
     Checksums,
-    Damaged,
-    blocks_of,
     checksums_of,
     digest,
 )
@@ -77,6 +69,8 @@ from everstep.elastic.snapshots.commits import ALL_SLOTS
 from everstep.elastic.snapshots.copy_rate import FirstCopies
 from everstep.elastic.snapshots.held_shards import HeldShards, Refused, SlotId
 from everstep.elastic.snapshots.routes import Routes
+from everstep.elastic.snapshots.shard_memory import Memory, Shard, allocate, steps_in
+from everstep.elastic.snapshots.shard_writer import ShardWriter
 from everstep.elastic.wire.frames import log_first_rejection
 
 PROOF_SECONDS = 30
@@ -84,51 +78,10 @@ PROOF_SECONDS = 30
 SILENCE_SECONDS = 120
 """The timeout for a silent peer during a request. A backup node may first have to allocate the
 snapshot buffer."""
-ALLOCATION_BYTES = 64 << 20
-"""The size of one allocation. Free memory is checked before each one, because all ranks allocate at
-the same time."""
 ACCEPT_PAUSE_SECONDS = 0.1
 _SAMPLE = memoryview(bytes(MAX_SAMPLE_BYTES))
 
 _log = logging.getLogger(__name__)
-
-
-class _Memory:
-    """The memory of a snapshot buffer. It is freed with its last reference, never during a copy."""
-
-    def __init__(self, descriptor: int, size: int) -> None:
-        self.descriptor = os.dup(descriptor)
-        self.size = size
-        weakref.finalize(self, os.close, self.descriptor)
-        self.view = memoryview(mmap.mmap(descriptor, max(size, 1)))[:size]
-        self.being_saved = threading.Lock()
-        """Held while the buffer is written to disk, which its next snapshot has to wait for."""
-
-
-def _allocate(slot: SlotId, size: int, node: int) -> _Memory:
-    descriptor = memfd_create(NAME_PREFIX + "g{}-rank{}-slot{}".format(*slot))
-    try:
-        mapped = max(size, 1)
-        for start in range(0, mapped, ALLOCATION_BYTES):
-            if (lack := host_memory.shortage(mapped - start)) is not None:
-                reason = (
-                    f"Node {node} has too little memory for the snapshots of rank {slot.rank}. "
-                    f"{lack}"
-                )
-                raise OSError(errno.ENOMEM, reason)
-            os.posix_fallocate(descriptor, start, min(ALLOCATION_BYTES, mapped - start))
-        return _Memory(descriptor, size)
-    finally:
-        os.close(descriptor)
-
-
-@dataclass(frozen=True, slots=True)
-class _Shard:
-    memory: _Memory
-    index: bytes
-    checksums: Checksums
-    is_copy: bool = False
-    """Whether the shard is the backup of a rank on another node."""
 
 
 @dataclass(eq=False, slots=True)
@@ -142,20 +95,6 @@ class _Client:
     channel: Channel
     buddy: Channel | None = None
     generation: int | None = None
-
-
-class _Index(msgspec.Struct):
-    """The only field of a shard's index that the agent reads."""
-
-    unreported: tuple[StepDone, ...]
-
-
-def _steps_in(shard: _Shard) -> tuple[StepDone, ...]:
-    try:
-        return msgspec.msgpack.decode(shard.index, type=_Index).unreported
-    except msgspec.DecodeError:
-        # A reader will find the damage by its checksum.
-        return ()
 
 
 class SnapshotServer:
@@ -172,10 +111,10 @@ class SnapshotServer:
         self._notify = notify
         self._lock = threading.Lock()
         self._freeing = threading.Lock()
-        self._writing = threading.Lock()
-        self._shards: HeldShards[_Shard] = HeldShards(_steps_in)
-        self._memory: dict[SlotId, _Memory] = {}
-        self._in_use: weakref.WeakValueDictionary[int, _Memory] = weakref.WeakValueDictionary()
+        self._writer = ShardWriter(node, token, self._find, self._drop)
+        self._shards: HeldShards[Shard] = HeldShards(steps_in)
+        self._memory: dict[SlotId, Memory] = {}
+        self._in_use: weakref.WeakValueDictionary[int, Memory] = weakref.WeakValueDictionary()
         """By inode, the buffers that have a slot or a shard, or that a thread is still reading."""
         self._unused: list[memoryview] = []
         """The mappings that are yet to be freed. A rank may already reuse their buffers."""
@@ -249,14 +188,7 @@ class SnapshotServer:
         `order` says which node writes each rank's shard. Another thread calls `done` when
         the writes have finished.
         """
-
-        def write_in_turn() -> None:
-            # Two snapshots that share the storage's bandwidth may both be incomplete at a kill.
-            with self._writing:
-                answer = self._write_all(order)
-            done(answer)
-
-        _start_thread(write_in_turn)
+        start_thread("snapshots", lambda: done(self._writer.write(order)))
 
     def close(self) -> None:
         """Stop listening, end every connection, and free all memory."""
@@ -290,7 +222,7 @@ class SnapshotServer:
             self._unused += unused
             unused.clear()
             # The kernel takes seconds to free many gigabytes.
-            _start_thread(self._free_unused)
+            start_thread("snapshots", self._free_unused)
 
     def _free_unused(self) -> None:
         with self._freeing:
@@ -314,14 +246,16 @@ class SnapshotServer:
 
     def _listen(self, listener: socket.socket) -> None:
         self._listeners.append(listener)
-        _start_thread(partial(self._accept, listener), "snapshot listener")
+        start_thread("snapshot listener", self._accept, listener)
 
     def _accept(self, listener: socket.socket) -> None:
         with listener:
             while not self._closed.is_set():
                 try:
                     connection, peer = listener.accept()
-                    _start_thread(partial(self._serve, connection, str(peer or "a local process")))
+                    start_thread(
+                        "snapshots", self._serve, connection, str(peer or "a local process")
+                    )
                 except (OSError, RuntimeError):
                     # The server is closed, or the process is out of file descriptors or threads.
                     self._closed.wait(ACCEPT_PAUSE_SECONDS)
@@ -426,11 +360,11 @@ class SnapshotServer:
             if request.buddy:
                 self._hold_and_copy(client, request, memory, index)
             else:
-                self._hold(request, _Shard(memory, index, checksums_of(memory.view, index)))
+                self._hold(request, Shard(memory, index, checksums_of(memory.view, index)))
         client.channel.send(Done())
 
     def _hold_and_copy(
-        self, client: _Client, finalize: FinalizeSlot, memory: _Memory, index: bytes
+        self, client: _Client, finalize: FinalizeSlot, memory: Memory, index: bytes
     ) -> None:
         hashed: list[Checksums] = []
 
@@ -439,9 +373,9 @@ class SnapshotServer:
             # This node keeps the shard however slow the buddy is. If the generation is fenced,
             # `admit` raises below.
             with suppress(Refused):
-                self._hold(finalize, _Shard(memory, index, hashed[0]))
+                self._hold(finalize, Shard(memory, index, hashed[0]))
 
-        hashing = _start_thread(hash_and_hold)
+        hashing = start_thread("snapshots", hash_and_hold)
         try:
             buddy = self._buddy(client, finalize.buddy)
             buddy.send(
@@ -459,7 +393,7 @@ class SnapshotServer:
         buddy.answer(Done)
         self._first_copies.add(finalize.slot, memory.size, buddy.own_host, began, time.monotonic())
 
-    def _hold(self, request: FinalizeSlot | CopySlot, shard: _Shard) -> None:
+    def _hold(self, request: FinalizeSlot | CopySlot, shard: Shard) -> None:
         with self._lock:
             self._shards.add(request.slot, request.step, request.world_size, shard)
 
@@ -470,7 +404,7 @@ class SnapshotServer:
             memory = self._cleared(slot, request.size)
             channel.send(Done())
             index = channel.receive_index(request.index_size, *request.shard)
-            digests = _receive_and_hash(channel, memory.view)
+            digests = channel.receive_and_hash(memory.view)
             checksums = Checksums(memory.size, digests, len(index), digest(index))
             if channel.receive(ShardInfo).checksums != checksums:
                 self._notify_of_damage(SnapshotId(slot.generation, request.step), slot.rank)
@@ -478,7 +412,7 @@ class SnapshotServer:
                     f"the snapshot of rank {slot.rank} for iteration {request.step + 1} arrived "
                     f"corrupted on node {self._node}"
                 )
-            self._hold(request, _Shard(memory, index, checksums, is_copy=True))
+            self._hold(request, Shard(memory, index, checksums, is_copy=True))
         channel.send(Done())
 
     def _release(self, client: _Client, request: Release) -> None:
@@ -520,7 +454,7 @@ class SnapshotServer:
         with lock:
             yield
 
-    def _cleared(self, slot: SlotId, size: int, offered: Sequence[int] = ()) -> _Memory:
+    def _cleared(self, slot: SlotId, size: int, offered: Sequence[int] = ()) -> Memory:
         """Clear a slot and return its memory: its own, an `offered` buffer, or else a new one."""
         with self._lock:
             self._shards.clear(slot)
@@ -533,21 +467,21 @@ class SnapshotServer:
         # The old memory is freed before the new is allocated, and outside the lock.
         del memory
         idle = next((it for it in offered if self._may_reuse(it, size)), None)
-        memory = self._new_memory(slot, size) if idle is None else _Memory(idle, size)
+        memory = self._new_memory(slot, size) if idle is None else Memory(idle, size)
         with self._lock:
             self._in_use[os.fstat(memory.descriptor).st_ino] = memory
             self._shards.admit(slot.generation)
             self._memory[slot] = memory
         return memory
 
-    def _new_memory(self, slot: SlotId, size: int) -> _Memory:
+    def _new_memory(self, slot: SlotId, size: int) -> Memory:
         """Allocate a buffer, if need be in place of the snapshots that are kept for a rollback."""
         with avoiding_gpu_memory(self._warn_of_gpu_memory):
             with suppress(OSError):
-                return _allocate(slot, size, self._node)
+                return allocate(slot, size, self._node)
             # Shards grow when a job shrinks.
             self._drop_older(slot.generation)
-            return _allocate(slot, size, self._node)
+            return allocate(slot, size, self._node)
 
     def _warn_of_gpu_memory(self, reason: str) -> None:
         with self._lock:
@@ -609,14 +543,14 @@ class SnapshotServer:
             raise FileNotFoundError(errno.ENOENT, f"node {self._node} dropped its corrupted copy")
         channel.send(Done())
 
-    def _find(self, snapshot: SnapshotId, rank: int) -> _Shard:
+    def _find(self, snapshot: SnapshotId, rank: int) -> Shard:
         with self._lock:
             shard = self._shards.find(snapshot, rank)
         if shard is None:
             raise FileNotFoundError(errno.ENOENT, f"node {self._node} does not have this snapshot")
         return shard
 
-    def _drop(self, snapshot: SnapshotId, rank: int, damaged: _Shard) -> None:
+    def _drop(self, snapshot: SnapshotId, rank: int, damaged: Shard) -> None:
         with self._lock:
             # Several readers may have found the same corruption.
             if self._shards.find(snapshot, rank) is not damaged:
@@ -634,67 +568,3 @@ class SnapshotServer:
             snapshot.step + 1,
         )
         self._notify(SnapshotDamaged(self._node, snapshot, rank))
-
-    # The disk.
-
-    def _write_all(self, order: WriteSnapshot) -> SnapshotWritten:
-        problems: dict[int, str] = {}
-
-        def write(rank: int) -> None:
-            try:
-                self._write(order, rank)
-            except Exception as error:
-                problems[rank] = (
-                    f"the snapshot of rank {rank} was not written to {order.folder}: {error}"
-                )
-
-        ranks = [rank for rank, node in enumerate(order.writers) if node == self._node]
-        with self._lock:
-            shards = {rank: self._shards.find(order.snapshot, rank) for rank in ranks}
-        copies = {rank for rank, shard in shards.items() if shard and shard.is_copy}
-        # Backups come last, because the nodes of their ranks may have written them by then.
-        for some in (shards.keys() - copies, copies):
-            # Parallel file systems need several streams to reach their full bandwidth.
-            for thread in [_start_thread(partial(write, rank)) for rank in some]:
-                thread.join()
-        problem = problems[min(problems)] if problems else ""
-        return SnapshotWritten(self._node, order.snapshot, problem)
-
-    def _write(self, order: WriteSnapshot, rank: int) -> None:
-        shard = self._find(order.snapshot, rank)
-        path = path_of(order.folder, files.shard_name(rank, len(order.writers), self._token))
-        with shard.memory.being_saved:
-            if path.exists():
-                return
-            # A rank that is still training may have taken the buffer back in the meantime.
-            self._find(order.snapshot, rank)
-            try:
-                files.write_shard(path, shard.checksums, shard.index, shard.memory.view)
-            except Damaged:
-                self._drop(order.snapshot, rank, shard)
-                raise
-
-
-def _receive_and_hash(channel: Channel, buffer: memoryview) -> bytes:
-    """Receive into `buffer`, and return the digests of its blocks.
-
-    Hashing takes half as long as receiving, so another thread overlaps it with the transfer.
-    """
-    arrived: SimpleQueue[memoryview | None] = SimpleQueue()
-    digests: list[bytes] = []
-    hashing = _start_thread(lambda: digests.extend(map(digest, iter(arrived.get, None))))
-    try:
-        for block in blocks_of(buffer):
-            channel.receive_into(block)
-            arrived.put(block)
-    finally:
-        arrived.put(None)
-        hashing.join()
-    return b"".join(digests)
-
-
-def _start_thread(work: Callable[[], object], name: str = "snapshots") -> threading.Thread:
-    """Run `work` in a thread that does not keep the process from ending."""
-    thread = threading.Thread(target=work, name=name, daemon=True)
-    thread.start()
-    return thread

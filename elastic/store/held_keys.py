@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
+from everstep.elastic.linux.tasks import running
 from everstep.elastic.store.port import AlreadyExists, LeaseLost, Store
 
 
@@ -39,11 +39,7 @@ async def held(
 
     try:
         revision = await take()
-        keeping = asyncio.create_task(take_again())
-        try:
+        async with running(take_again()):
             yield revision
-        finally:
-            keeping.cancel()
-            await asyncio.gather(keeping, return_exceptions=True)
     finally:
         await lease.revoke()

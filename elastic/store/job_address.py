@@ -18,6 +18,7 @@ from typing import Self
 import msgspec
 
 from everstep.elastic.config.store import StoreConfig
+from everstep.elastic.linux.addresses import connection_error
 from everstep.elastic.linux.file_systems import Place, outage_in
 from everstep.elastic.protocol.keys import AGENTS, job_prefix, leader_key
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
@@ -135,9 +136,4 @@ async def _any_listens(endpoints: Sequence[str]) -> bool:
 
 async def _listens(endpoint: str) -> bool:
     host, _, port = endpoint.rpartition(":")
-    with suppress(OSError):
-        async with asyncio.timeout(CONNECT_SECONDS):
-            _, writer = await asyncio.open_connection(host.strip("[]"), int(port))
-        writer.close()
-        return True
-    return False
+    return await connection_error(host.strip("[]"), int(port), CONNECT_SECONDS) is None

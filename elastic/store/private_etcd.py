@@ -34,10 +34,9 @@ from functools import partial
 from pathlib import Path
 from typing import NoReturn
 
-import psutil
-
 from everstep.elastic.checkpoint.retries import retried
-from everstep.elastic.linux.file_systems import outage_in
+from everstep.elastic.linux.addresses import connection_error, two_free_ports
+from everstep.elastic.linux.file_systems import kind_of, outage_in
 from everstep.elastic.linux.spool import last_lines, open_spool, path_of
 from everstep.elastic.linux.starting import started, until_exit
 from everstep.elastic.linux.system_calls import as_child, memfd_create
@@ -141,7 +140,7 @@ class PrivateEtcd:
         self._among = among
         if among is None:
             self._host = host
-            self._client_port, self._peer_port = _free_ports(2, host)
+            self._client_port, self._peer_port = two_free_ports(host)
         else:
             self._host, self._client_port, self._peer_port = among[0].places[among[1]]
         self._process: subprocess.Popen[bytes] | None = None
@@ -215,10 +214,7 @@ class PrivateEtcd:
         members, own = self._among
         listening = 0
         for number in members.places.keys() - {own}:
-            with suppress(OSError):
-                connecting = asyncio.open_connection(*members.places[number][:2])
-                (await asyncio.wait_for(connecting, 1.0))[1].close()
-                listening += 1
+            listening += await connection_error(*members.places[number][:2], 1.0) is None
         return 2 * listening > len(members.places)
 
     def kill(self) -> None:
@@ -304,7 +300,7 @@ def _in_memory(path: Path) -> int:
 
 def _local_copy(binary: Path, data: Path) -> Path:
     """Return the binary to run. The kernel reads a program's pages only when they are needed."""
-    if _is_local(binary.resolve()) or os.statvfs(data).f_flag & os.ST_NOEXEC:
+    if _is_local(binary) or os.statvfs(data).f_flag & os.ST_NOEXEC:
         return binary
     with suppress(OSError), binary.open("rb") as file:
         # A script may look for the real etcd beside itself.
@@ -314,9 +310,7 @@ def _local_copy(binary: Path, data: Path) -> Path:
 
 
 def _is_local(path: Path) -> bool:
-    mounts = {Path(each.mountpoint): each.fstype for each in psutil.disk_partitions(all=True)}
-    kinds = (mounts[folder] for folder in (path, *path.parents) if folder in mounts)
-    return next(kinds, "") in LOCAL_FILE_SYSTEMS
+    return kind_of(path) in LOCAL_FILE_SYSTEMS
 
 
 def temporary_directory() -> Path | None:
@@ -348,13 +342,3 @@ def _claim_data(parent: Path) -> tuple[Path, int]:
     with suppress(OSError):  # Without locks, no other process can take it for stale either.
         fcntl.flock(lock, fcntl.LOCK_EX)
     return unlocked.rename(parent / unlocked.name.removeprefix(".")), lock
-
-
-def _free_ports(count: int, host: str) -> tuple[int, ...]:
-    """Return `count` ports of `host` that are currently free. They are not reserved."""
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    sockets = [socket.create_server((host, 0), family=family) for _ in range(count)]
-    ports = tuple(listener.getsockname()[1] for listener in sockets)
-    for listener in sockets:
-        listener.close()
-    return ports

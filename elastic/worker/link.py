@@ -23,6 +23,7 @@ from multiprocessing.connection import Connection
 
 import msgspec
 
+from everstep.elastic.linux.threads import start_thread
 from everstep.elastic.protocol.messages import (
     Adopt,
     AgentMessage,
@@ -89,10 +90,7 @@ class AgentLink:
 
     def start(self, on_message: Callable[[Received], None]) -> None:
         """Start the reader thread."""
-        reader = threading.Thread(
-            target=self._read, args=(on_message,), name="agent-link", daemon=True
-        )
-        reader.start()
+        start_thread("agent-link", self._read, on_message)
 
     def send(self, message: RankMessage | PeakSettled | PeakAhead) -> None:
         """Send all buffered messages, followed by `message`.
@@ -121,20 +119,17 @@ class AgentLink:
             except (EOFError, OSError):
                 os._exit(1)
             try:
-                if isinstance(message := self._decoder.decode(data), CheckUpdate):
-                    self.on_check(message)
-                    continue
-                if isinstance(message, ProfileRequested):
-                    self.on_profile(message)
-                    continue
-                if isinstance(message, Assigned):
-                    self.on_assigned(message)
-                    continue
-                if isinstance(message, PeakAhead):
-                    self._answered.set()
-                    continue
-                received = self._whole(message)
-                on_message(received)
+                match message := self._decoder.decode(data):
+                    case CheckUpdate():
+                        self.on_check(message)
+                    case ProfileRequested():
+                        self.on_profile(message)
+                    case Assigned():
+                        self.on_assigned(message)
+                    case PeakAhead():
+                        self._answered.set()
+                    case _:
+                        on_message(self._whole(message))
             except BaseException:
                 # A worker that cannot read from its agent must exit.
                 traceback.print_exc()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from everstep.health.probes.base import HardwareProbe
 from everstep.health.probes.device_names import DeviceNames
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message, Reading
@@ -15,7 +16,7 @@ _PRESSURE = re.compile(r"^some avg10=([\d.]+)", re.MULTILINE)
 _OOM_KILLS = re.compile(r"^oom_kill (\d+)", re.MULTILINE)
 
 
-class Host:
+class Host(HardwareProbe):
     """The probe of the host whose files are under `root`.
 
     `disks` are the directories that the job writes to. `wall_ahead` returns the seconds by which
@@ -38,10 +39,6 @@ class Host:
         self._disks = disks
         self._wall_ahead = wall_ahead
 
-    def fileno(self) -> int | None:
-        """Return None, because this probe is polled."""
-        return None
-
     def read(self, now: float) -> Iterator[HardwareSignal]:
         """Yield the host's current readings, skipping those that this system does not provide."""
         if (pressure := self._find("proc/pressure/memory", _PRESSURE)) is not None:
@@ -56,13 +53,6 @@ class Host:
         if self._names.known and there < expected:
             text = f"{there} of {expected} devices"
             yield Message(Section.CONDITION, "too_few_devices", None, self.name, text)
-
-    def silent(self) -> Iterable[HardwareSignal]:
-        """Return no signals, because a hung disk shows up when the job writes to it."""
-        return ()
-
-    def close(self) -> None:
-        """Do nothing, because this probe holds no resources."""
 
     def _read_disk(self, disk: Path) -> Iterator[HardwareSignal]:
         try:

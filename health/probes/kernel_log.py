@@ -13,12 +13,12 @@ import shutil
 import stat
 import subprocess
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 from everstep.health.events import DeviceId
 from everstep.health.kernel_lines import KernelLines
-from everstep.health.probes.base import ProbeAbsent
+from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames, driver_accelerators
 from everstep.health.signals import HardwareSignal
 
@@ -32,7 +32,7 @@ _RECORD = re.compile(r"^\d+,\d+,\d+,[^;]*;")
 JOURNAL = ("journalctl", "--dmesg", "--no-pager", "--output=cat", "--quiet")
 
 
-class KernelLog:
+class KernelLog(HardwareProbe):
     """The probe of the kernel log of the host whose files are under `root`."""
 
     name = "kernel log"
@@ -69,10 +69,6 @@ class KernelLog:
             # A record's properties follow it on lines that begin with a space.
             if not line.startswith(" "):
                 yield from self._read_line(_RECORD.sub("", line, count=1))
-
-    def silent(self) -> Iterable[HardwareSignal]:
-        """Return no signals, because a slow log says nothing about the devices."""
-        return ()
 
     def close(self) -> None:
         """Close the log."""

@@ -13,13 +13,13 @@ function serves none: the host removes it during servicing, and its traffic take
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from os.path import commonpath
 from pathlib import Path
 
 from everstep.health.events import DeviceId
 from everstep.health.kernel_lines import pci_address
-from everstep.health.probes.base import ProbeAbsent
+from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames
 from everstep.health.signals import HardwareSignal, Reading
 
@@ -37,7 +37,7 @@ UNKNOWN_SPEEDS = (-1, 0xFFFF, 0xFFFF_FFFF)
 """The ways in which Ethernet drivers say that they do not know a port's speed."""
 
 
-class NetworkCards:
+class NetworkCards(HardwareProbe):
     """The probe of the NICs of the host whose files are under `root`."""
 
     name = "network cards"
@@ -51,10 +51,6 @@ class NetworkCards:
         self._ports: dict[Path, tuple[DeviceId, ...]] = {}
         self._known: dict[DeviceId, str] = {}
         self._best_gbps: dict[Path, float] = {}
-
-    def fileno(self) -> int | None:
-        """Return None, because this probe is polled."""
-        return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
         """Yield the state of every port, for each device that the port serves."""
@@ -84,13 +80,6 @@ class NetworkCards:
         for device, ports in down.items():
             yield Reading("nic_down", device, float(all(ports)))
             yield Reading("nic_partly_down", device, float(any(ports)))
-
-    def silent(self) -> Iterable[HardwareSignal]:
-        """Return no signals, because a hung read of /sys says little about any one NIC."""
-        return ()
-
-    def close(self) -> None:
-        """Do nothing, because this probe holds no resources."""
 
     def _lost_gbps(self, port: Path) -> float:
         """Return how far a port is below its highest rate so far, or 0 if its rate is unknown."""

@@ -26,7 +26,7 @@ from uuid import UUID
 
 from everstep.health.events import DeviceId
 from everstep.health.kernel_lines import RECOVERY_ACTION_CHANGED, pci_address
-from everstep.health.probes.base import ProbeAbsent
+from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import Accelerator, DeviceNames
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message, Reading
@@ -169,7 +169,7 @@ class Nvml:
             nvml.nvmlShutdown()
 
 
-class NvmlReadings:
+class NvmlReadings(HardwareProbe):
     """The probe that reads the values of each GPU once every `seconds_a_device`."""
 
     name = "NVML readings"
@@ -185,13 +185,9 @@ class NvmlReadings:
         self._lost: set[DeviceId] = set()
 
     @property
-    def seconds(self) -> float:
+    def seconds(self) -> float:  # type: ignore[override]
         """The interval between two readings, each of which covers one GPU."""
         return self._seconds / max(1, len(self._session.devices))
-
-    def fileno(self) -> int | None:
-        """Return None, because this probe is polled."""
-        return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
         """Yield the readings and errors of the next GPU in turn."""
@@ -333,7 +329,7 @@ class NvmlReadings:
                 yield Reading("nvlink_errors", device, sum(errors), part)
 
 
-class NvmlEvents:
+class NvmlEvents(HardwareProbe):
     """The probe of the errors that the driver reports as events."""
 
     name = "NVML events"
@@ -342,10 +338,6 @@ class NvmlEvents:
     def __init__(self, session: Nvml) -> None:
         self._session = session
         self._events: Any = None
-
-    def fileno(self) -> int | None:
-        """Return None, because the driver has no file that signals events."""
-        return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
         """Yield all events since the last reading."""

@@ -11,12 +11,13 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from everstep.health.events import DeviceId
+from everstep.health.probes.base import HardwareProbe
 from everstep.health.signals import HardwareSignal, Reading
 
 REPEAT_SECONDS = 0.2
 
 
-class Scripted:
+class Scripted(HardwareProbe):
     """A fake hardware probe that reports each given error once, and each reading until replaced."""
 
     name = "injected faults"
@@ -55,10 +56,6 @@ class Scripted:
             else:
                 yield signal
         yield from self._readings.values()
-
-    def silent(self) -> Iterable[HardwareSignal]:
-        """Return no signals, because this probe never hangs."""
-        return ()
 
     def close(self) -> None:
         """Close the pipe."""

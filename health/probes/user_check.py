@@ -7,24 +7,21 @@ instantiated first.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from importlib import import_module
 
+from everstep.health.probes.base import HardwareProbe
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message
 
 
-class UserCheck:
+class UserCheck(HardwareProbe):
     """The probe that runs the check named by `reference`, as ``package.module:callable``."""
 
     def __init__(self, reference: str, seconds: float) -> None:
         self.name = reference
         self.seconds = seconds
         self._check: Callable[[], object] | None = None
-
-    def fileno(self) -> int | None:
-        """Return None, because this probe is polled."""
-        return None
 
     def read(self, now: float) -> Iterator[HardwareSignal]:
         """Run the check, and yield a message if the node is unhealthy."""
@@ -35,13 +32,6 @@ class UserCheck:
         if not is_healthy:
             text = f"{self.name}: {answer}"
             yield Message(Section.CONDITION, "check_failed", None, self.name, text, self.name)
-
-    def silent(self) -> Iterable[HardwareSignal]:
-        """Return no signals, because a hung check is broken and says nothing about the node."""
-        return ()
-
-    def close(self) -> None:
-        """Do nothing, because this probe holds no resources."""
 
 
 def load_check(reference: str) -> Callable[[], object]:

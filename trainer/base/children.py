@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import resource
-import select
 import signal
 import traceback
 from collections.abc import Callable, Collection
@@ -16,6 +15,7 @@ from typing import Any, NoReturn
 
 import psutil
 
+from everstep.elastic.linux.log_copier import events_of
 from everstep.elastic.linux.shared_memory import reap
 from everstep.elastic.linux.system_calls import end_with, pidfd_open
 
@@ -50,9 +50,7 @@ class Child:
     @property
     def has_ended(self) -> bool:
         """Whether the process has ended."""
-        ended = select.poll()
-        ended.register(self.sentinel, select.POLLIN)
-        return bool(ended.poll(0))
+        return bool(events_of(self.sentinel))
 
     def kill(self) -> None:
         """Kill the process with SIGKILL."""

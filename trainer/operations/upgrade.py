@@ -187,7 +187,7 @@ class Upgrade:
         """Return why the job must not restart with the new image, in which this process runs."""
         if not job.config.checkpoint.is_on:
             return "A new image needs a restart, but the job saves no checkpoints"
-        if failed := job.stats.failed_save:
+        if failed := job.stats.saves.failed:
             return f"A new image needs a checkpoint, but the last save failed ({failed.reason})"
         path = Path(self.file.settings.get("script", {}).get("path") or "")
         if not self.is_script_mounted and path.is_absolute() and not path.exists():

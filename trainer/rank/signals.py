@@ -21,6 +21,7 @@ from typing import Any, Final
 import psutil
 
 from everstep.elastic.agent.fork_server import MANAGERS_SIGNALS
+from everstep.elastic.linux.processes import has_ended
 from everstep.trainer.base import sigterm
 from everstep.trainer.hooks.imports import when_imported
 
@@ -76,7 +77,7 @@ def _kill_if_kept_alive(child: psutil.Process) -> None:
     """
     since = time.monotonic()
     with suppress(psutil.Error):
-        while child.is_running() and child.status() != psutil.STATUS_ZOMBIE:
+        while not has_ended(f"/proc/{child.pid}"):
             if not _is_protected_fork(child.pid):
                 since = time.monotonic()
             elif time.monotonic() >= since + GRACE_SECONDS:

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from everstep.elastic.agent.agent import AgentStats
-from everstep.elastic.agent.machine import DeviceState
+from everstep.elastic.agent.devices import DeviceState
 from everstep.elastic.allocation.slurm import node_states, report_broken
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.health.events import DeviceId

@@ -15,7 +15,6 @@ from everstep.elastic.config.health import HealthConfig
 from everstep.health.classify import Stopped
 from everstep.health.events import DeviceId
 from everstep.health.liveness import Liveness
-from everstep.health.probes.base import Probe
 from everstep.health.probes.process import (
     ProcessProbe,
     error_file,
@@ -88,7 +87,7 @@ def test_the_probe_yields_one_signal_of_a_process_that_stays_stopped(
     health = HealthConfig(stopped_timeout_seconds=0.5)
     liveness = Liveness(health, 0.0)
     liveness.started(DEVICE, 1, 0.0)
-    probe: Probe = ProcessProbe(liveness, lambda: [(DEVICE, sleeper.pid)])
+    probe = ProcessProbe(liveness, lambda: [(DEVICE, sleeper.pid)])
     assert probe.poll(0.25) == []
     sleeper.send_signal(signal.SIGSTOP)
     os.waitpid(sleeper.pid, os.WUNTRACED)

@@ -46,7 +46,7 @@ def address(tmp_path, monkeypatch):
         yield found.marked(start_key("job"), "first")
 
 
-def test_users_etcd_vouches_neither_for_another_launch_nor_for_a_killed_one(address):
+def test_users_etcd_confirms_neither_another_launch_nor_a_killed_one(address):
     assert address.live_nodes() == {3} and address.runs()
     assert not address.marked(start_key("job"), "earlier").runs()
     change(address, lambda store: store.delete(agent_key("job", 3)))
@@ -102,7 +102,7 @@ def test_address_of_0_8_0_counts_in_any_folder(address, tmp_path):
 
 
 def test_paths_decide_in_a_bucket(monkeypatch):
-    monkeypatch.setattr(file_systems, "_kind_of", lambda _: "fuse.gcsfuse")
+    monkeypatch.setattr(file_systems, "kind_of", lambda _: "fuse.gcsfuse")
     assert not Place("/bucket/a", 7).is_copy_of(Place("/bucket/a", 8))
     assert Place("/bucket/b", 7).is_copy_of(Place("/bucket/a", 8))
     assert not Place.of("s3://bucket/a").is_copy_of(Place.of("s3://bucket/a"))

@@ -169,11 +169,11 @@ def refuse_buffer(on_node, number):
     """A patch: a node's memory is gone just when it allocates that buffer for rank 0."""
     from everstep.elastic.snapshots import server
 
-    def allocate(slot, size, node, plain=server._allocate):
+    def allocate(slot, size, node, plain=server.allocate):
         is_refused = (node, slot.rank) == (on_node, 0) and slot.number >= number
         return plain(slot, 1 << 60 if is_refused else size, node)
 
-    server._allocate = allocate
+    server.allocate = allocate
 
 
 @pytest.mark.parametrize(

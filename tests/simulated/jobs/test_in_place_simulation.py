@@ -52,7 +52,7 @@ def test_steps_are_logged_that_a_node_reports_after_the_next_plan(monkeypatch):
     # Otherwise the reports mostly reach the store while the agent tries to return.
     monkeypatch.setattr(Registration, "_restore", AsyncMock(side_effect=Dropped))
     assert make_world().run().outcome == "completed"
-    monkeypatch.setattr("everstep.elastic.agent.agent._Life._is_trained_again", AsyncMock())
+    monkeypatch.setattr("everstep.elastic.agent.life.Life._is_trained_again", AsyncMock())
     with pytest.raises(Violation, match="the files have the steps"):
         make_world().run()
 

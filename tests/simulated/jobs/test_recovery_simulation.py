@@ -78,7 +78,7 @@ def test_steps_that_a_node_trained_without_its_lease_are_logged(monkeypatch) -> 
     async def report_nothing(*_: object) -> None:
         pass
 
-    monkeypatch.setattr("everstep.elastic.agent.agent._Life.report_last_steps", report_nothing)
+    monkeypatch.setattr("everstep.elastic.agent.life.Life.report_last_steps", report_nothing)
     with pytest.raises(Violation, match="the files have the steps"):
         play()
 

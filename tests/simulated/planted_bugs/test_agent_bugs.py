@@ -69,7 +69,6 @@ def test_an_agent_that_adopts_its_old_workers_again_is_found(
         former, workers, former_machine = before
         now.workers, now._may_fire, now._watch = workers, former._may_fire, former._watch
         machine.devices.by_id = former_machine.devices.by_id
-        machine._fabrics = former_machine._fabrics
         for worker in workers.values():
             worker.link.wrote = partial(now.wrote, worker)
         effects = start(machine) if not machine.devices.members else []

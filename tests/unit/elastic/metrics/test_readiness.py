@@ -6,8 +6,8 @@ from unittest.mock import Mock
 import pytest
 
 from everstep.elastic.agent.agent import AgentStats
-from everstep.elastic.agent.devices import Outage
-from everstep.elastic.agent.machine import DeviceState, State
+from everstep.elastic.agent.devices import DeviceState, Outage
+from everstep.elastic.agent.machine import State
 from everstep.elastic.metrics.page import ProcessPage
 from everstep.health.events import DeviceId
 

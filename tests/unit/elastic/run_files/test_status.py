@@ -13,7 +13,8 @@ from journals import complete, entry_of, typed
 from typer.testing import CliRunner
 
 from benchmarks.lib.breakdowns import time_breakdown_of
-from everstep.elastic.run_files.job_stats import HOUR, Condition, JobStats, NewerJournal
+from everstep.elastic.run_files.job_stats import Condition, JobStats, NewerJournal
+from everstep.elastic.run_files.last_hour import HOUR
 from everstep.elastic.run_files.progress import RecentSteps
 from everstep.elastic.run_files.status import JobStatus, job_status
 from everstep.trainer.cli.main import app

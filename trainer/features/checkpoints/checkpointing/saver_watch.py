@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterator
-from contextlib import suppress
-from pathlib import Path
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from everstep.elastic.linux.storage_waits import children_of, read_proc, waits_below
+from everstep.elastic.linux.processes import family_of, read_proc, stat_of
+from everstep.elastic.linux.storage_waits import waits_below
 from everstep.health.formatting import duration
 
 LOOKS: Final = 5
@@ -51,32 +50,12 @@ def signs_of(pid: int) -> Signs:
     for process, threads in family_of(pid):
         transferred = read_proc(f"/proc/{process}/io").split()[1:4:2]
         is_hidden |= process == pid and not transferred
-        faults = _stat(f"/proc/{process}")[7:10:2]
+        faults = stat_of(f"/proc/{process}")[7:10:2]
         work.append((process, " ".join(transferred + faults)))
-        states |= {state for thread in threads for state in _stat(thread)[:1]}
+        states |= {state for thread in threads for state in stat_of(thread)[:1]}
     # An unknown file system's wait is at least uninterruptible.
     is_excused = is_hidden or "D" in states or any(waits_below(pid))
     return Signs(tuple(work), not states.isdisjoint("Tt"), is_excused)
-
-
-def family_of(pid: int) -> Iterator[tuple[int, list[str]]]:
-    """Yield a process and its descendants, each with the folders of its threads."""
-    with suppress(OSError):
-        threads = [*map(str, Path(f"/proc/{pid}/task").iterdir())]
-        yield pid, threads
-        for child in children_of(pid, threads):
-            yield from family_of(child)
-
-
-def has_ended(thread: str) -> bool:
-    """Return whether a thread that `family_of` has yielded is gone, or only waits to be reaped."""
-    with suppress(OSError, IndexError):
-        return _stat(thread)[0] in "ZX"
-    return True
-
-
-def _stat(folder: str) -> list[str]:
-    return read_proc(f"{folder}/stat").rpartition(")")[2].split()
 
 
 class SaverWatch:

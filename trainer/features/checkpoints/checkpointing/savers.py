@@ -22,13 +22,12 @@ from typing import Any, Final
 from unittest.mock import patch
 from weakref import WeakKeyDictionary
 
+from everstep.elastic.linux.processes import family_of, has_ended
 from everstep.elastic.run_files.output import say
 from everstep.health.classify import describe_exit
 from everstep.trainer.features.checkpoints.checkpointing.saver_watch import (
     Patience,
     SaverWatch,
-    family_of,
-    has_ended,
     signs_of,
 )
 from everstep.trainer.hooks.wrapping import Call

@@ -19,6 +19,7 @@ import torch.serialization
 
 from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.checkpoint.storage_client import is_calling
+from everstep.elastic.linux.processes import has_ended
 from everstep.trainer.features.checkpoints.save_files.own_files import Moment
 from everstep.trainer.script.file_changes import WRITING
 
@@ -181,6 +182,4 @@ def _open_for_writing() -> Iterator[str]:
 
 
 def _is_running(child: psutil.Process) -> bool:
-    with suppress(psutil.Error):
-        return bool(child.status() != psutil.STATUS_ZOMBIE)
-    return False
+    return not has_ended(f"/proc/{child.pid}")

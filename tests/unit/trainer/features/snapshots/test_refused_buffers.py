@@ -100,11 +100,11 @@ def start(monkeypatch):
 def refuse(monkeypatch, on_node, *numbers, times=100):
     left = iter(range(times))
 
-    def allocate(slot, size, node, plain=server._allocate):
+    def allocate(slot, size, node, plain=server.allocate):
         is_refused = node == on_node and slot.number in numbers and next(left, None) is not None
         return plain(slot, 1 << 60 if is_refused else size, node)
 
-    monkeypatch.setattr(server, "_allocate", allocate)
+    monkeypatch.setattr(server, "allocate", allocate)
 
 
 def test_a_rank_has_three_buffers_for_a_snapshot_of_every_step(start):
