@@ -38,7 +38,8 @@ comes back without the suspect. |
 | A node that fails the pair test | Until it passes. It is tested again after the same times as in \
 the first row. |
 | A straggler | Ten times `health.straggler_seconds`, and twice as long each time, up to a day |
-| Reduced TP, after a guest failed in its first iteration or ran out of memory | A day |
+| Reduced TP, after a guest (a replica at reduced TP) failed in its first iteration or \
+ran out of memory | A day |
 
 A ban is a suspicion, so it records no [bad node](on-call.md#remember-bad-nodes), and a job that
 cannot train without banned GPUs uses them.

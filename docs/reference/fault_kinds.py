@@ -17,7 +17,7 @@ The arguments in the tables go into the fault's `args`. A fault of a worker proc
 `run: 2`, which makes it fire when the process runs the iteration's passes for the second time,
 as in the first [replay](numerics.md#replays) of a NaN or a loss spike.
 
-A job with a [guest](reduced-tp.md#guests-and-reduced-tp) has no replays.
+A job with a [guest](reduced-tp.md#guests-and-reduced-tp), a replica at reduced TP, has no replays.
 """
 
 

@@ -66,8 +66,8 @@ class ClusterConfig(Settings):
     limit. Leave room for activations. A reduced-TP replica that would not fit is dropped.
 
     Layouts must also fit into the GPU by the ranks' measured peak (docs/reduced-tp.md). Until it is
-    measured, 0 lets a guest (a replica that runs on fewer GPUs) hold up to twice the state of a
-    rank at full TP."""
+    measured, 0 lets a guest (a replica at reduced TP) hold up to twice the state of a rank at full
+    TP."""
     network: Text | None = None
     """Network interface (`ib0`) or subnet (`10.1.0.0/16`) on which the agents and workers of a
     multi-node job reach each other, and the default for gloo and NCCL. If null, they use the first

@@ -96,7 +96,7 @@ from everstep.elastic.protocol.messages import (
 )
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.proofs import ProofsFound
+from everstep.elastic.protocol.proofs import ChecksReported, ProofsFound
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import Update
 
@@ -234,6 +234,8 @@ class HookedJob(Job):
                 return self.saves.own_files.record(note)
             case ProofsFound():
                 return self._proofs.record(note, now)
+            case ChecksReported() if is_current:
+                return self._proofs.record_checks(note)
             case SnapshotDamaged(node, snapshot, rank):
                 self.quiescence.forget_shard(node, snapshot, rank)
                 return [SnapshotDamagedEntry(node=node, step=snapshot.step, rank=rank)]

@@ -368,8 +368,8 @@ class JobMetrics:
         stats = self._stats
         if stats.plan is not None and (guests := stats.plan.guests) is not UNSET:
             text = (
-                "Number of guests. A guest is a replica, or a group of "
-                "replicas, that lost GPUs and continues at a reduced TP degree."
+                "Number of guests. A guest is a replica at reduced TP, "
+                "or a group of them, that continues after it has lost GPUs."
             )
             yield gauge("guests", text, len(guests))
             text = "Fraction of each step's samples that reduced-TP replicas (guests) compute."

@@ -6,6 +6,7 @@ changed are inspected. The plan's alternatives say why other changes were reject
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import TypeVar
@@ -14,7 +15,7 @@ from everstep.elastic.planning.placing.placement import Row, stages_in
 from everstep.elastic.protocol.plan import Action
 from everstep.elastic.protocol.topology import Layout, changed_coordinates
 from everstep.health.events import DeviceId
-from everstep.health.formatting import counted
+from everstep.health.formatting import counted, with_period
 from everstep.ntp.layout.coordinate import Coordinate
 
 T = TypeVar("T")
@@ -105,3 +106,13 @@ def few(parts: Iterable[T], words: Callable[[T], str] = str) -> Iterator[str]:
     yield from map(words, every[:FEW])
     if more := every[FEW:]:
         yield f"{len(more)} more like this"
+
+
+def note_on_guests(text: str) -> str:
+    """Return the sentence that must follow `text` if it is the first to name a guest, or ""."""
+    return "A guest is a replica at reduced TP." if re.search(r"\b[Gg]uests?\b", text) else ""
+
+
+def explaining_guests(text: str) -> str:
+    """Return `text`, followed by what a guest is if it names one."""
+    return f"{with_period(text)} {note}" if (note := note_on_guests(text)) else text

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from everstep.elastic.planning.explain import explaining_guests
 from everstep.elastic.protocol.bans import REPORT_BUG, Ban, Source, Subject
 from everstep.elastic.protocol.journal.job import RestartEntry, StartEntry
 
@@ -57,7 +58,7 @@ class Protection(msgspec.Struct, frozen=True):
         return text
 
     def __str__(self) -> str:
-        return f"Level of protection: {self.description}"
+        return explaining_guests(f"Level of protection: {self.description}")
 
 
 class Obstacles(msgspec.Struct, frozen=True, omit_defaults=True):

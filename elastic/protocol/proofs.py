@@ -48,6 +48,15 @@ class ProofsFound(msgspec.Struct, frozen=True, tag="ProofsFound", array_like=Tru
     proofs: dict[int, Proof]
 
 
+class ChecksReported(msgspec.Struct, frozen=True, tag="ChecksReported", array_like=True):
+    """The first rank's report of which checks for wrong results the full replicas run."""
+
+    generation: int
+    member: Member
+    checks: dict[str, str]
+    """For each check, "on", or a phrase that says where and why it is off."""
+
+
 class Scrutiny(NamedTuple):
     """How closely the ranks check their GPUs."""
 

@@ -35,6 +35,7 @@ from everstep.elastic.protocol.journal.recovery import (
     RunningEntry,
     SpareWarmedEntry,
 )
+from everstep.elastic.protocol.journal.training import ChecksEntry
 from everstep.elastic.run_files.cache_file import cache_path, read_cache, write_cache
 from everstep.elastic.run_files.lines import DamagedFile, read_lines
 from everstep.elastic.run_files.run_dir import JOURNAL
@@ -44,6 +45,7 @@ from everstep.elastic.run_files.tail import bytes_before
 WORTH_BYTES = 200_000
 """The number of new bytes in the journal after which the cache is rewritten."""
 _ONLY_SHOWN = (
+    ChecksEntry,
     DeviceSpeedsEntry,
     ProbeEntry,
     RetiredEntry,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from everstep.elastic.protocol.anomalies import Diagnosis
 from everstep.elastic.protocol.journal.entry import JournalEntry
@@ -10,6 +10,7 @@ from everstep.elastic.protocol.journal.recovery import PlanEntry
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
     CheckOffEntry,
+    ChecksEntry,
     GpuProvenEntry,
     ProofEntry,
     RollbackEntry,
@@ -27,6 +28,8 @@ class ProofHistory:
     last_proven: GpuProvenEntry | None = None
     returned_to: int | None = None
     """The earliest iteration before that GPU's first proof to which the job has gone back."""
+    checks: dict[str, str] = field(default_factory=dict)
+    """Which checks the ranks of the latest plan run, once they have said so."""
 
     def add(self, entry: JournalEntry) -> None:
         """Account for a journal entry."""
@@ -40,7 +43,10 @@ class ProofHistory:
                 self.proven_gpus += 1
                 self.last_proven = entry
                 self.returned_to = None
+            case ChecksEntry():
+                self.checks = entry.checks
             case PlanEntry():
+                self.checks = {}
                 self._resume(entry.generation, entry.resume_step)
             case RollbackEntry():
                 self._resume(entry.generation + 1, entry.resume_step)

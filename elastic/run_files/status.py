@@ -217,6 +217,8 @@ class JobStatus(msgspec.Struct, frozen=True):
     """The GPUs or nodes that have had several results corrected in this launch's last day."""
     has_lost_level: bool = False
     """Whether `protection` has fallen during this launch."""
+    result_checks: dict[str, str] = {}
+    """For each check for wrong results, "on" or why it is off, once the ranks have reported."""
 
     @property
     def state(self) -> str:
@@ -320,6 +322,7 @@ def job_status(stats: JobStats, now: float, steps: int | None = None) -> JobStat
         spike_since=stats.spikes.since,
         last_proof=stats.proofs.last_proof,
         last_proven_gpu=stats.proofs.last_proven,
+        result_checks=dict(stats.proofs.checks),
         returned_to=stats.proofs.returned_to,
         last_rollback=stats.spikes.latest_rollback,
         skipped_batches=tuple((part.start, part.stop - 1) for part in stats.spikes.skipped),

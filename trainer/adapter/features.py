@@ -33,6 +33,7 @@ from everstep.trainer.features.in_place.feature import KEPT_DATA
 from everstep.trainer.features.inputs import feature as inputs
 from everstep.trainer.features.inputs.batches.feature import BATCHES
 from everstep.trainer.features.metrics.logging_hooks.feature import TENSORBOARD
+from everstep.trainer.features.numerics.coverage import COVERAGE
 from everstep.trainer.features.numerics.products.products import PRODUCTS
 from everstep.trainer.features.numerics.recomputation.feature import RECOMPUTATION
 from everstep.trainer.features.numerics.replay.feature import REPLAYS
@@ -121,6 +122,8 @@ def in_order() -> tuple[Feature, ...]:
         REPLAYS,
         CHECKSUMS,
         PRODUCTS,
+        # This asks the checks above, once they are done with a step.
+        COVERAGE,
         # A fault at the end of a step fires once its snapshot has begun, and is watched in turn.
         hangs.FAULT_INJECTION,
         hangs.HANG_DETECTION,

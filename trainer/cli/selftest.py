@@ -63,8 +63,8 @@ def gpu_check(
     megatron-core 0.19 or newer. The jobs' files stay in a new directory in runs/.
 
     With fewer GPUs than a check has ranks, up to four ranks share them. `--only guest --only "fewer
-    pipeline stages"` measures the cost of a replica that has lost a GPU, which needs four GPUs, or
-    eight for context parallelism. The forecast beside it is the planner's, for H100s on a
+    pipeline stages"` measures the cost of a guest, a replica at reduced TP. That needs four GPUs,
+    or eight for context parallelism. The forecast beside it is the planner's, for H100s on a
     400 Gbit/s network. All checks stay on one host, without InfiniBand.
 
     In a checkout, `make gpu-check` brings its own megatron-core, and takes these options in

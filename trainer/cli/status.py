@@ -57,7 +57,8 @@ def status(
             "--verbose",
             "-v",
             help="Add the older incidents, all training metrics, the snapshots, the level of "
-            "protection and the checks of recoveries. In the table of runs, list every incident.",
+            "protection, the checks of recoveries, and which checks for wrong results are on. In "
+            "the table of runs, list every incident.",
         ),
     ] = False,
     as_json: Annotated[
@@ -74,6 +75,7 @@ def status(
             "(whether replicas that lost a GPU continue), `replicas`, `wanted_replicas` and "
             "`wanted_reason` (after scaling), `first_layout` (`until_iteration` and `is_kept`: up "
             "to where to expect torchrun's losses bit for bit), "
+            "`result_checks` (for each check for wrong results, `on` or why it is off), "
             "and `leader` and `standbys` (from etcd). "
             "The table of runs has `since`, `until`, `exit_code`, `runs` (each with `attention` "
             "and `lost_gpu_hours`, or an `error`), `hosts` (each with `gpu_hours`, `gpus` and "

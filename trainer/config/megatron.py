@@ -269,8 +269,8 @@ class MegatronConfig(Settings):
     throughput. `guest` restarts the ranks whenever more GPUs can work."""
     network_gbps: float = Field(default=400.0, ge=0.001, le=1e12)
     """Bandwidth between two GPUs of different nodes, in Gbit/s. everstep uses it to estimate how
-    long a guest (a replica that runs on fewer GPUs) takes to receive weights, send gradients and
-    dispatch tokens to experts."""
+    long a guest (a replica at reduced TP) takes to receive weights, send gradients and dispatch
+    tokens to experts."""
     facts_from: Literal["read", "ranks", "earlier_ranks"] = "read"
     """Where the settings that follow from the script come from: a read of it, the ranks that have
     just had the job launched again, or those of an earlier start (docs/torchrun.md)."""

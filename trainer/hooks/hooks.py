@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from dataclasses import dataclass, field
 from operator import itemgetter
 from types import CodeType
-from typing import Any
+from typing import Any, TypeVar, cast
 from unittest.mock import patch
 
 from everstep.elastic.run_files.debug_log import debug_log
@@ -29,6 +29,7 @@ from everstep.trainer.hooks.wrapping import Call
 
 Table = Mapping[str, Callable[..., Any]]
 """Megatron's functions, in the notation of `names`, each with the hook that gets its `Call`."""
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, eq=False)
@@ -137,6 +138,12 @@ def attach(*objects: object) -> None:
         debug_log.debug("hooks attached: %s", type(each).__name__)
     _attached.update({kind: each for each in objects for kind in type(each).__mro__})
     _activate()
+
+
+def running(kind: type[T]) -> T | None:
+    """Return the attached object of a class, unless its feature is off."""
+    has_hooks = any(it is kind for function in _patches.values() for it, _ in function.declared)
+    return cast(T | None, _attached.get(kind)) if has_hooks else None
 
 
 def follow_script() -> None:

@@ -65,6 +65,7 @@ from everstep.trainer.features.in_place.communicators import keeper
 from everstep.trainer.features.metrics.loggers import Loggers, attempt_of
 from everstep.trainer.features.metrics.logging_hooks.writers import LoggerHooks
 from everstep.trainer.features.metrics.run_follower import RunFollower
+from everstep.trainer.features.numerics.coverage import Coverage
 from everstep.trainer.features.numerics.gate import RerunGate, Withheld
 from everstep.trainer.features.numerics.judging.loss_curve import Reading
 from everstep.trainer.features.numerics.products.products import Products
@@ -232,6 +233,7 @@ class StepCoordinator:
                 assignment, watch, votes, self._products, self._reruns, lambda: self._reports.newest
             )
             hooks.attach(TapedSteps(replays, self._reruns.evidence.local))
+        hooks.attach(Coverage(assignment, link, votes, proofs))
         self._settings = AgreedSettings(assignment.megatron.operating)
         self._gate = RerunGate(assignment, self._reruns, self)
         self._first_iteration = FirstIterationTimer(assignment)

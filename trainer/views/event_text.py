@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import asdict
 
+from everstep.elastic.planning.explain import explaining_guests, note_on_guests
 from everstep.elastic.planning.protection import Obstacles
 from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.elastic.protocol.attempts import ErrorKind
@@ -200,6 +201,7 @@ class Narrator:
         self._hang = ""
         self._plan: PlanEntry | None = None
         self._explained_step = -1
+        self._has_named_guest = False
 
     def tell(self, entry: JournalEntry) -> str | None:
         """Return the lines for the next entry, or None if it has none."""
@@ -210,6 +212,9 @@ class Narrator:
             self._hang = ""
         elif isinstance(entry, RunningEntry) and (note := self._note_on_losses()):
             own = f"{own} {note}"
+        if own and not self._has_named_guest and note_on_guests(own):
+            self._has_named_guest = True
+            own = explaining_guests(own)
         return "\n".join(filter(None, (own, *lines))) or None
 
     def _note_on_losses(self) -> str | None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 
+from everstep.elastic.planning.explain import explaining_guests
 from everstep.elastic.planning.forecast import (
     ForecastLayout,
     outcome_of_loss,
@@ -39,9 +40,8 @@ def after_a_loss(shape: JobShape, devices: Sequence[DeviceId], saves: bool = Tru
     names = defaultdict[str, list[str]](list)
     for name, lost in single_losses(shape, devices).items():
         names[loss_outcome(shape, outcome_of_loss(shape, devices, [lost]), saves)].append(name)
-    return " ".join(
-        with_period(f"If {' or '.join(lost)} is lost, {then}") for then, lost in names.items()
-    )
+    sentences = (f"If {' or '.join(lost)} is lost, {then}" for then, lost in names.items())
+    return explaining_guests(" ".join(map(with_period, sentences)))
 
 
 def loss_outcome(shape: JobShape, outcome: ForecastLayout | NoPlan, saves: bool) -> str:

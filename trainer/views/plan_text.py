@@ -37,14 +37,15 @@ from everstep.trainer.model.job_shape import cluster_devices, job_shape
 from everstep.trainer.model.obstacles import obstacles_of
 from everstep.trainer.script.plain_load import why_no_restart
 from everstep.trainer.views.plan_formatting import amount, loss_outcome
+from everstep.trainer.views.progress_text import with_note_on_guests
 from everstep.trainer.views.row_table import row_table
 
 Row = tuple[str, str]
 
 MODEL = (
     "After any failure, all ranks resume from the last snapshot in host memory. Throughput follows"
-    " from the number of microbatches that each replica runs. A guest is a replica that continues"
-    " on fewer GPUs. Its speed is estimated from its matmuls, its collectives and its"
+    " from the number of microbatches that each replica runs. The speed of a replica at reduced TP"
+    " is estimated from its matmuls, its collectives and its"
     " transfers at megatron.network_gbps. Memory is an estimate for the fullest GPU. A running job"
     " corrects it by its measured peak, and avoids layouts that do not fit."
 )
@@ -101,7 +102,7 @@ def forecast_losses(
     spares = counted(len(devices) - shape.workers, "spare GPU")
     forecast = Group(
         Text(f"{config.job}: {grid}, {spares}", style="bold"),
-        row_table(rows),
+        row_table(with_note_on_guests(rows)),
         Text(),
         Text(OF_MODULES if shape.megatron.modules else MODEL, style="dim"),
     )

@@ -1,9 +1,10 @@
 """Text about a job's progress, shared by the live panel, the status and the report."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 
+from everstep.elastic.planning.explain import note_on_guests
 from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.journal.requests import ScaledEntry
 from everstep.elastic.protocol.own_files import OwnFiles
@@ -141,6 +142,15 @@ def guest_of(guest: PlannedGuest) -> str:
     names = f"{'replicas' if len(replicas) > 1 else 'replica'} {_numbers(replicas)}"
     stages = f" x PP{guest.stages}" if guest.stages else ""
     return f"{names} at TP{guest.degree}{stages}, with {guest.samples} of {guest.batch} samples"
+
+
+def with_note_on_guests(rows: Iterable[tuple[str, str]]) -> Iterator[tuple[str, str]]:
+    """Yield labeled `rows`, and after the first that names a guest, one that says what that is."""
+    note = ""
+    for row in rows:
+        yield row
+        if not note and (note := note_on_guests(" ".join(row))):
+            yield "", note
 
 
 def _numbers(numbers: Sequence[int]) -> str:

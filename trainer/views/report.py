@@ -16,7 +16,7 @@ from typing import Any
 
 import yaml
 
-from everstep.elastic.planning.explain import few
+from everstep.elastic.planning.explain import explaining_guests, few
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.failures import FailureEntry
 from everstep.elastic.protocol.journal.job import RestartEntry
@@ -385,7 +385,9 @@ def _protection(status: JobStatus) -> str:
     cost = snapshot_cost_of(status)
     facts = {
         "Level of protection": protection_of(status),
-        "No guests": no_guests(status.why_no_guests) if status.why_no_guests else "",
+        "No guests (replicas at reduced TP)": no_guests(status.why_no_guests)
+        if status.why_no_guests
+        else "",
         "Snapshots": snapshots,
         "Snapshot cost": cost,
     }
@@ -504,7 +506,8 @@ def _plans(run: _Run) -> str:
 def _replicas(plan: PlanEntry) -> str:
     guests = plan.guests or ()
     layout = replicas_of(plan.degrees, guests)
-    return f"{layout}: {'; '.join(few(map(guest_of, guests)))}" if guests else layout
+    named = "; ".join(few(map(guest_of, guests)))
+    return explaining_guests(f"{layout}: {named}") if guests else layout
 
 
 def _configuration(run_dir: Path, stats: JobStats, secrets: set[str]) -> str:

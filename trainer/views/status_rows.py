@@ -32,6 +32,7 @@ from everstep.trainer.views.progress_text import (
     size_of,
     snapshot_cost_of,
     snapshots_of,
+    with_note_on_guests,
 )
 from everstep.trainer.views.recoveries_text import stage_times, what_was_kept
 from everstep.trainer.views.spikes_text import spike_of, spike_rows
@@ -46,6 +47,10 @@ _AT_A_GLANCE = ("loss", "tokens/s", "time left")
 
 def status_rows(status: JobStatus, now: float, *, verbose: bool = False) -> Rows:
     """Yield the label and the text of each row, at the time `now`."""
+    return with_note_on_guests(_all_rows(status, now, verbose=verbose))
+
+
+def _all_rows(status: JobStatus, now: float, *, verbose: bool) -> Rows:
     yield from _verdict_rows(status, now, verbose=verbose)
     yield from _incident_rows(status, verbose=verbose)
     yield from _trouble_rows(status, now)
@@ -63,6 +68,7 @@ def status_rows(status: JobStatus, now: float, *, verbose: bool = False) -> Rows
         yield from _cluster_rows(status)
         yield from _snapshot_rows(status)
         yield from _protection_rows(status)
+        yield from _result_check_rows(status)
 
 
 def _verdict_rows(status: JobStatus, now: float, *, verbose: bool) -> Rows:
@@ -282,6 +288,13 @@ def _protection_rows(status: JobStatus) -> Rows:
         yield "last recovery", f"kept {what_was_kept(recovery)} ({stage_times(recovery)})"
         if recovery.reasons:
             yield "why not all kept", "; ".join(recovery.reasons)
+
+
+def _result_check_rows(status: JobStatus) -> Rows:
+    lines = [f"{name}: {state}" for name, state in status.result_checks.items()]
+    if status.degrees:
+        unknown = "not reported yet" if status.sees_steps else "none, since the job has no hooks"
+        yield "result checks", "\n".join(lines) or unknown
 
 
 def protection_of(status: JobStatus) -> str:

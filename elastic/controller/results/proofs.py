@@ -41,6 +41,7 @@ from everstep.elastic.protocol.journal.journaled import Journaled
 from everstep.elastic.protocol.journal.training import (
     AnomalyEntry,
     CheckOffEntry,
+    ChecksEntry,
     GpuProvenEntry,
     ProofEntry,
 )
@@ -48,6 +49,7 @@ from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.proofs import (
     ENOUGH_PROOFS,
+    ChecksReported,
     ProofKind,
     ProofsFound,
     Scrutiny,
@@ -101,6 +103,7 @@ class Proofs:
         """The GPUs that the job could not spare, with its workers at the time."""
         self._told: Scrutiny | None = Scrutiny()
         self._banned_for: object = None
+        self._checks: ChecksReported | None = None
 
     # The evidence.
 
@@ -122,6 +125,11 @@ class Proofs:
         if times or self._seen:
             self._told = None
         self._forget_old(now)
+
+    def record_checks(self, report: ChecksReported) -> list[Effect]:
+        """Journal which checks the ranks run, unless they only repeat that."""
+        is_news, self._checks = report != self._checks, report
+        return [ChecksEntry(generation=report.generation, checks=report.checks)] if is_news else []
 
     def record(self, found: ProofsFound, now: float) -> list[Effect]:
         """Journal the proofs that are news, and switch off a check that many GPUs fail."""

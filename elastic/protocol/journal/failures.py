@@ -99,7 +99,7 @@ class AttemptFailedEntry(JournalEntry, frozen=True, kw_only=True, tag="attempt_f
     missing_gpus: int
     """The number of GPUs that the plan lacked."""
     had_guests: bool
-    """Whether the plan had reduced-TP replicas."""
+    """Whether the plan had a guest, which is a replica at reduced TP."""
     microbatch_group: int = 0
     """The plan's microbatch group in an interleaved pipeline, or 0 for the script's own."""
 

@@ -167,6 +167,15 @@ class CheckOffEntry(JournalEntry, frozen=True, kw_only=True, tag="check_off"):
     """A description of the evidence."""
 
 
+class ChecksEntry(JournalEntry, frozen=True, kw_only=True, tag="result_checks"):
+    """The ranks have reported which checks for wrong results they run, or a change of that."""
+
+    generation: int
+    """The recovery generation of these ranks."""
+    checks: dict[str, str]
+    """For each check, `on`, or a phrase that says where and why it is off."""
+
+
 class NonFiniteEntry(JournalEntry, frozen=True, kw_only=True, tag="non_finite"):
     """A step's loss or gradients were not finite, so its optimizer update was skipped."""
 

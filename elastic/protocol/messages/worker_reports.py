@@ -14,7 +14,7 @@ from everstep.elastic.protocol.messages.requests import Relaunch
 from everstep.elastic.protocol.own_files import OwnFiles
 from everstep.elastic.protocol.pair_tests import PairTested
 from everstep.elastic.protocol.plan import Plan
-from everstep.elastic.protocol.proofs import ProofsFound
+from everstep.elastic.protocol.proofs import ChecksReported, ProofsFound
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
 from everstep.elastic.protocol.snapshots import IntervalCause
 from everstep.elastic.protocol.topology import Member
@@ -487,6 +487,7 @@ ScriptReport = (
     | CommandWatched
     | OwnFilesObserved
     | ProofsFound
+    | ChecksReported
 )
 """The reports about the script and its ranks."""
 

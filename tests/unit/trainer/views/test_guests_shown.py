@@ -1,15 +1,21 @@
 """Guests in the status, the live view and the metrics, from a real controller's entries."""
 
 import pytest
+from journals import typed
 from megatron_stage import MegatronStage, shape_of
 
 from everstep.elastic.planning.shape.job_shape import GuestRules
 from everstep.elastic.protocol.journal.recovery import PlannedGuest
 from everstep.elastic.protocol.messages import GuestsRefused
+from everstep.elastic.run_files.job_stats import JobStats
+from everstep.elastic.run_files.status import job_status
+from everstep.trainer.views.event_text import Narrator
 from everstep.trainer.views.progress_text import guest_of
+from everstep.trainer.views.status_rows import status_rows
 from tests.unit.trainer.views.shown_runs import START, after_a_loss, journal_of, shown
 
 GUESTS = GuestRules(degrees=(1, 2, 3), always=True)
+MEANING = "A guest is a replica at reduced TP."
 DROPPED = "a replica that loses a GPU is dropped, because "
 
 
@@ -23,6 +29,19 @@ def test_a_guest_is_shown_with_its_degree_and_samples():
     assert "TP2 guest" in panel and rows["guest"] in panel
     assert (metrics["everstep_guests"], metrics["everstep_guests_allowed"]) == (1, 1)
     assert metrics["everstep_guest_samples_ratio"] == pytest.approx(samples / 24)
+
+
+def test_the_log_and_the_status_say_once_what_a_guest_is():
+    entries = [typed(it) for it in journal_of(after_a_loss(guests=GUESTS))]
+    narrator, stats = Narrator(), JobStats()
+    for entry in entries:
+        stats.add(entry)
+    log = [narrator.tell(it) or "" for it in entries * 2]
+    naming = [line for line in log if "guest" in line]
+    assert len(naming) > 1 and [MEANING in line for line in naming[:2]] == [True, False]
+    rows = [text for _, text in status_rows(job_status(stats, 2.0), 2.0)]
+    assert rows.count(MEANING) == 1
+    assert rows.index(MEANING) == 1 + next(i for i, text in enumerate(rows) if "guest" in text)
 
 
 def test_status_names_the_flag_that_forbids_guests():

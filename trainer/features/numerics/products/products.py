@@ -112,6 +112,23 @@ class Products:
         """Free the check's GPU memory, as a rank must before it stays for another plan."""
         self.findings, self._signs = Findings(), elements.Signs()
 
+    @property
+    def why_off(self) -> str:
+        """Why this GPU's products go unchecked, or "". Ask between two steps."""
+        if self.has_failed:
+            return "the check has raised an error"
+        if torch.version.hip:
+            return "its bounds hold only for NVIDIA's GPUs"
+        if (extension := sys.modules.get(_EXTENSION)) is None:
+            return "the model does not use Transformer Engine"
+        if not all(_is_stock(vars(extension)[it]) for it in KERNELS if it in vars(extension)):
+            return "the script wraps a kernel of Transformer Engine"
+        if not self._has_room:
+            return f"less than {ROOM_BYTES >> 20} MiB of GPU memory are free"
+        if not self._sampled:
+            return "no product so far was one of Transformer Engine's that can be checked"
+        return ""
+
     def _is_on(self) -> bool:
         return self._listener.share > 0 and self._has_room and not self.has_failed
 

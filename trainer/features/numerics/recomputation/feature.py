@@ -82,6 +82,15 @@ class Recomputations:
         self._determinism = Determinism()
         self._is_first_step = True
 
+    @property
+    def why_off(self) -> str:
+        """Why nothing is compared, or ""."""
+        if not self._recomputed.isdisjoint(self._pieces):
+            return ""
+        if self._determinism.varying:
+            return "their kernels are not deterministic"
+        return "Megatron has recomputed no attention or norm that can be compared"
+
     def train_step(self, call: Call) -> Any:
         # torch.compile would make a hook part of what it compiles in the first step.
         is_on = not self._is_first_step and self._proofs.is_on(ProofKind.RECOMPUTATION)

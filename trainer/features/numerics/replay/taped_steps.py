@@ -64,10 +64,23 @@ class TapedSteps:
         self._waits_anyway: bool | None = None
         self._recording: Recording | None = None
         """The latest run of the passes, until the ranks have agreed on it."""
+        self._is_judged = False
+        self._obstacle: Obstacle | None = None
+        """What the step of the latest search has met."""
+
+    @property
+    def why_off(self) -> str:
+        """Why the latest step could not have been replayed, or ""."""
+        if not self._is_possible:
+            return "the job has FSDP, MIMO's separate grids or a CUDA graph of the whole iteration"
+        if not self._is_judged:
+            return "with these flags, Megatron does not wait for the passes before the update"
+        return self._obstacle.value if self._obstacle else ""
 
     def train_step(self, call: Call) -> Any:
         step = library.current().iteration(call)
         given = call.arguments
+        self._is_judged = False
         if self._first_step is None:
             # The first step still builds caches, CUDA graphs and the optimizer's state.
             self._first_step = step
@@ -141,6 +154,9 @@ class TapedSteps:
         """Call the handler if any rank fires. Return whether any does, or `has_request`."""
         assert self._model is not None
         first = Measured.read(recording.tape.sizes, recording.norms)
+        self._is_judged = True
+        if recording.step == self._searched_at:
+            self._obstacle = recording.tape.obstacle()
         rise = self._rise_of(first.readings)
         fires = self._handler.fires(recording.step, rise, has_own_code=self._model.has_own_code)
         is_flagged = _on_any_rank(fires or has_request)

@@ -36,9 +36,17 @@ class OptimizerSums:
         self._layout = Layout([], device)
         self._newest: Sums | None = None
         self._moves = self._turn = self._renewals = 0
+        self._why_ended = ""
         self._versions: Versions = {}
         self._unmappings: int | None = None
         """Their count when all tensors were last seen at the layout's places."""
+
+    @property
+    def why_off(self) -> str:
+        """Why the state has no sums, or "". Ask right after a step."""
+        if self._why_ended or self._newest:
+            return self._why_ended
+        return "the state is not on the GPU, or no memory is left for its sums"
 
     def train(self, call: Call) -> Any:
         self.renew()
@@ -59,7 +67,7 @@ class OptimizerSums:
     def renew(self) -> None:
         """Accept the state as it is now, and watch the next part of it."""
         self._newest = None
-        if self._moves >= MOST_MOVES:
+        if self._why_ended:
             return
         with self._or_do_without():
             self._turn += 1
@@ -118,6 +126,7 @@ class OptimizerSums:
         self._moves += 1
         debug_log.debug("no check of the optimizer's state, which has moved")
         if self._moves == MOST_MOVES:
+            self._why_ended = "the state moves between updates, as with offloading"
             say(f"Stopped the {SUMS.name}, which moves between updates. {SUMS.without}")
 
     @contextmanager
@@ -130,7 +139,8 @@ class OptimizerSums:
         except Exception as error:
             if is_device_error(error):
                 raise
-            self._moves = MOST_MOVES
+            name = type(error).__name__
+            self._why_ended = f"its kernel, which needs Triton and a C compiler, raised {name}"
             say(f"WARNING: Switched off {SUMS.name}, because of {describe(error)}. {SUMS.without}")
 
 

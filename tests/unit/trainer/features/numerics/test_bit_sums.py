@@ -162,6 +162,7 @@ def test_a_state_that_keeps_moving_is_left_alone_with_one_message(capsys):
         state.sums.renew()
     assert state.sums.again() is None
     assert capsys.readouterr().out.count("moves between updates") == 1
+    assert "moves between updates" in state.sums.why_off
 
 
 def test_a_job_without_a_compiler_is_warned_once(monkeypatch, capsys):
@@ -173,6 +174,7 @@ def test_a_job_without_a_compiler_is_warned_once(monkeypatch, capsys):
     state.sums.renew()
     assert state.sums.again() is None
     assert capsys.readouterr().out.count("Failed to find C compiler") == 1
+    assert "needs Triton and a C compiler" in state.sums.why_off
 
 
 TURNS = 3
