@@ -3,8 +3,6 @@
 One GPU that passes proves the test. If all fail, the job trains without it. Agents hold back the
 workers that have failed until they get the verdict, which is given once and lasts for the launch.
 
-GPUs with a wrong result are left out, even if they are a whole node or the job's only one. Those on
-which the test crashes or hangs are tested again with growing pauses, unless that is the only one.
 The test counts as hung after half of health.spawn_timeout_seconds, or of
 cluster.start_timeout_seconds if that ends first.
 """

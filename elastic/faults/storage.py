@@ -4,9 +4,6 @@ Like real trouble with a file system, such a fault is shared by all processes an
 is therefore a file in the run directory, which the first rank to reach the fault's step creates.
 Ranks, agents and controllers apply it in an audit hook, so it hits every file that Python opens,
 whether for Megatron, torch or everstep. A process has no hook until it learns of such a fault.
-
-It spares native code, directory listings, the checks before a launch, and the process of
---use-persistent-ckpt-worker.
 """
 
 from __future__ import annotations

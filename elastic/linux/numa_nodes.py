@@ -1,10 +1,7 @@
 """Places host memory on the NUMA node of a PCI device, and never in a GPU's memory.
 
 On GH200, GB200 and GB300, the driver gives the GPUs' memory to Linux as NUMA nodes. Once the page
-cache has filled the CPUs' memory, new pages can land there, and CUDA runs out of memory. A node
-that cannot prevent this, as under a seccomp profile that forbids `set_mempolicy`, reads nothing
-ahead. The agent allocates the snapshots, so `numactl` affects them only if it stands before
-`everstep`. All this is tested only on an imitated host.
+cache has filled the CPUs' memory, new pages can land there, and CUDA runs out of memory.
 """
 
 from __future__ import annotations

@@ -382,14 +382,12 @@ def _protection(status: JobStatus) -> str:
     snapshots = snapshots_of(
         copies, status.snapshot_interval, status.why_no_snapshots, status.snapshot_interval_cause
     )
-    cost = snapshot_cost_of(status)
+    why = status.why_no_guests
     facts = {
         "Level of protection": protection_of(status),
-        "No guests (replicas at reduced TP)": no_guests(status.why_no_guests)
-        if status.why_no_guests
-        else "",
+        "No guests (replicas at reduced TP)": no_guests(why) if why else "",
         "Snapshots": snapshots,
-        "Snapshot cost": cost,
+        "Snapshot cost": snapshot_cost_of(status),
     }
     return "".join(
         f"<p>{name}: {escape(with_period(fact))}</p>" for name, fact in facts.items() if fact

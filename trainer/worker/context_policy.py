@@ -9,9 +9,6 @@ Work with an unknown peak is the first evaluation, save or capture of a CUDA gra
 recovery, a larger batch or sequence, and whatever follows the loop. A peak that nothing announces
 may still fail for lack of the context's memory. That uses up no restart and blames no GPU, but a
 job that does not fit in any case halts one attempt later.
-
-No standby has a context with megatron.recovery=restart, or if the script sets a variable of CUDA,
-cuBLAS or torch's allocator after its imports.
 """
 
 from __future__ import annotations

@@ -2,10 +2,7 @@
 
 The planner compares that with waiting (`elastic.planning.waiting`). The plan names the GPUs that it
 does without, which then warm up (`warm_ups`), and join like any others that return (`draining`).
-
-The job waits instead if it has --deterministic-mode or megatron.warm_up=imports, or cannot shrink
-or recover in place. It also waits if fewer replicas would take the last 3% of a GPU's memory, or
-have failed their check. No new guest forms for so short a time.
+No new guest forms for so short a time.
 """
 
 from __future__ import annotations

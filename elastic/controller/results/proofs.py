@@ -14,8 +14,7 @@ The job then goes back to before the first proof of a GPU that it has removed (`
 The journal has all that the next leader or allocation needs, under the GPUs' physical names.
 
 Each other GPU with a proof raises the bar by two proofs, though a rare bug in a kernel may still
-hit one GPU twice first. A job's only GPU is never removed. --save-retain-interval spares the last
-checkpoint before the first proof.
+hit one GPU twice first.
 """
 
 from __future__ import annotations

@@ -5,12 +5,8 @@ known until the ranks have stopped. The decision is then journaled, which binds 
 passes from plan to plan, which binds a new leader. If the chosen state is lost after that, the job
 loads an older one and still skips the same batches.
 
-If no state from before a spike is left, only the latest step is skipped, and a long stretch of bad
-data takes several rollbacks. If --check-weight-hash-across-dp-replicas-interval finds different
-weights, the job goes back to the last passed check or earlier, and skips no data.
-
-Nor does the rollback to before a faulty GPU's first proof, which comes before any other. It needs
-no limit, since a GPU is convicted only once. If no state is that old, the job keeps its weights.
+The rollback to before a faulty GPU's first proof skips no data, and comes before any other. It
+needs no limit, since a GPU is convicted only once. If no state is that old, the weights stay.
 """
 
 from __future__ import annotations

@@ -14,8 +14,7 @@ Two things lead to an earlier state: a `rollback`, which rules out a step and al
 recovery that must repeat a step (`to_check`).
 
 A snapshot that does not load is set aside only once training begins, so if a mistyped flag fits
-neither it nor the checkpoint, the corrected command loses nothing. A job that cannot load a
-snapshot that it took itself takes none for a day.
+neither it nor the checkpoint, the corrected command loses nothing.
 """
 
 from __future__ import annotations

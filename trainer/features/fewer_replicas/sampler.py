@@ -2,10 +2,6 @@
 
 Whatever those samplers do, such as seeding the data set for an epoch, they do as in the full job.
 A rank builds only the few whose microbatches it runs, and each no earlier than it needs it.
-
-After a small loss that is two, so a `cyclic` loader's shuffling takes twice the time and host
-memory. A sampler must be one of Megatron's two classes, or a subclass that keeps their constructor.
-Bridge may have any.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ Megatron only knows batches that its replicas share evenly, and never lets a bat
 keeps the global batch size of its flags, and these hooks correct what it derives from that: the
 learning rate schedule, the consumed samples, the FLOPs and the logged batch size. A checkpoint thus
 has the true position in the data, and needs nothing else to resume under torchrun.
-
-Bridge's `throughput/*` metrics still count the batch of the flags. A run that returns to the exact
-batch may end a fraction of a batch short.
 """
 
 from __future__ import annotations

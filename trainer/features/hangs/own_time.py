@@ -7,9 +7,6 @@ make its neighbors look equally slow. Instead, CUDA events time a few calls with
 A GPU that has caught up with its host waits for each launch, and its time would measure Python. So
 a call counts only if the host has launched all of it before the GPU begins. Where the host is the
 slower one, a short sleep on the GPU, which would be idle anyway, gives it that head start.
-
-Pipeline stages without attention are not timed. With context parallelism, packed sequences or
-padding masks, the timing needs Transformer Engine's layers and no --tp-comm-overlap.
 """
 
 from __future__ import annotations

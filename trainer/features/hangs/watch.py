@@ -20,8 +20,6 @@ while it is moving: while it reads microbatches or, as most ranks read none, lau
 
 The ranks of a replica at a reduced TP degree are monitored in the same way, but have no timeout
 while they wait for their next step.
-
-After the first step, Megatron's timeout is --distributed-timeout-seconds-after-init if that is set.
 """
 
 from __future__ import annotations

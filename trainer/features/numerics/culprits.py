@@ -8,8 +8,6 @@ A finite error is not traced if it is below 25% of its tensor's norm (400% with 
 masks), if it is only in a weight's gradient or in a guest, or if the loader yields other samples
 the second time. No error is traced in a replayed CUDA graph, or if it first shows in the result of
 a collective. All suspects are then removed.
-
-That also happens with --tp-comm-overlap or the `flex` dispatcher, and the anomaly says why.
 """
 
 from __future__ import annotations

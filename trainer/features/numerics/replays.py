@@ -2,11 +2,6 @@
 
 The ranks compare their runs by votes, which also prove that no abort has spoiled these. Numbers go
 into a ballot with two digits, so that the result stays small for any number of ranks.
-
-After a start or a recovery, NaNs are replayed from the second step on, 1,000-fold rises from the
-third, and smaller spikes from the tenth. A MIMO model with separate grids has no replays. If a
-replay raises an error or runs out of memory, the job recovers as from a bug of everstep's, and if
-that repeats, it trains on without replays.
 """
 
 from __future__ import annotations

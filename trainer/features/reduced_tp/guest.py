@@ -3,10 +3,6 @@
 A guest runs the user's script in its own torch.distributed world. In each step it receives the
 weights, runs its microbatches, and sends the gradients to the full-TP ranks that own them.
 `guest_exchange` implements the side of those ranks. A guest has no state that a failure could lose.
-
-It overlaps no communication and uses no DeepEP, so it lags further behind a tuned job. Without the
-distributed optimizer, it must send its gradients to every replica, so large jobs usually drop it.
-The GPUs that it leaves idle serve as spares.
 """
 
 from __future__ import annotations

@@ -9,7 +9,6 @@ This module does not import torch.
 
 The archives are logs/kernels-*.zip, which may be deleted at any time. A node with another torch,
 Python, C library or processor ignores them. A cache whose folder the user has chosen is left alone.
-Only real GPUs can confirm that a cache which has moved to another node is used there.
 """
 
 from __future__ import annotations

@@ -4,11 +4,6 @@ In a first iteration, each stage compiles only once the one before it has sent i
 warm-up lets all compile at once, but runs the script's set-up twice more. The last rank compares
 the two, and leaves the result for the next start. A run keeps its kernels, so a warm-up that has
 stopped paying is not tried again. This module does not import torch.
-
-Deleting logs/first_iteration.json makes the next start try again. A start also skips the warm-up if
-it would have to build the data indexes, and gives it up after an error, or after three quarters of
---distributed-timeout-minutes. MIMO jobs, jobs whose ranks cannot stay, and recoveries never warm up
-like this. The results stay bitwise the same, unless the script has state that cannot be undone.
 """
 
 from __future__ import annotations

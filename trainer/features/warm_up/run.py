@@ -9,11 +9,7 @@ because the script may have to import it first.
 Kernels that only an evaluation, another TP rank or an unusual middle stage needs are still compiled
 after the process has joined.
 
-A process builds the first, a middle and the last stage, or only its own if that is known. It needs
-a run directory that all nodes reach, and a script whose imports can be made in advance. It stays
-cold if the script sets a switch in Megatron's modules, such as HAVE_TE, or an installed package
-patches them, since it would import further modules without that change. Userbuffers and DeepEP need
-real peers, so they start only in the job.
+A process builds the first, a middle and the last stage, or only its own if that is known.
 """
 
 from __future__ import annotations

@@ -5,9 +5,6 @@ where an old one stopped by adding them again.
 
 A step is a spike by the detector's rule, or if it has risen to a multiple of the recent level. The
 detector gets used to high values within a few steps, whereas such a rise never enters the level.
-
-A spike lasts until the loss is back to normal and the gradient norm below five times its level, or
-for about 2,000 steps. A fivefold rise is not reported each time in data that has many.
 """
 
 from __future__ import annotations

@@ -8,9 +8,6 @@ the bound covers the worst case of everything that cuBLAS and NVIDIA's tensor co
   and add them up in that type.
 - On Ada and Hopper, sums of FP8 terms keep only 13 bits. A split accumulator soon moves them into
   float32, but a fast one keeps them like that to the end.
-
-With 8,192 random terms, a proof therefore needs an error as large as a typical element, or 4 to 7
-times that in FP8.
 """
 
 from __future__ import annotations

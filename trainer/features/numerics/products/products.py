@@ -2,10 +2,6 @@
 
 The check only reads, on the product's own stream and right after it. Whatever waits for the product
 before it changes an operand or the output therefore waits for the check too.
-
-It covers bfloat16, float16 and FP8, also the grouped products of experts. Nothing is checked if the
-script wraps the kernel, or without `ROOM_BYTES` of GPU memory to spare. After a first proof or a
-transient error, all GPUs check ten times as many products for a day, or until one is proven faulty.
 """
 
 from __future__ import annotations

@@ -2,9 +2,6 @@
 
 That reaches attention and norms, which no check of matrix products can see. If the inputs are equal
 and the outputs are not, this GPU has erred, provided that the kernels are deterministic.
-
-The check leaves out guests, CUDA graphs, attention and norms that are not Megatron's own, and norms
-that are fused into a linear layer. An error that is the same in both runs passes.
 """
 
 from __future__ import annotations

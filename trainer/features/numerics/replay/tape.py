@@ -4,10 +4,8 @@ For each call, the tape has the arguments, the random state, and the gradient th
 sent back. Recording never waits for the GPU. If the script does something that a replay would miss,
 the tape only notes an `Obstacle`.
 
-Among the obstacles is --overlap-moe-expert-parallel-comm, which does not call the model once. The
-recording may take 256 MiB and a quarter of the GPU's spare memory, which large logits or
---reset-attention-mask can exceed. The loss function runs again only if the model's outputs were
-wrong, and if that would take `forward_step` too, the first result stays.
+The loss function runs again only if the model's outputs were wrong, and if that would take
+`forward_step` too, the first result stays.
 """
 
 from __future__ import annotations

@@ -4,9 +4,6 @@ The state is checked before each update, and after each copy of it that the job 
 The thread that casts this rank's ballots reads the result, and casts no more after a flip. So
 training waits for nothing, and yet no later vote commits a step or frees the last sound snapshot.
 
-The recovery skips no data, and counts toward rerun.max_rollbacks. A job with neither snapshots nor
---save only reports the flip, which is then no proof.
-
 The script may edit the state. Only a change of a single bit that torch has not counted, as through
 `.data`, is taken for a flip, and any larger damage passes for an edit. An edit that still looks
 like a flip costs one recovery. When it recurs there, its proof is withdrawn and the check is

@@ -1,7 +1,4 @@
-"""The Triton kernel that sums the chunks of any number of tensors in one launch.
-
-Without Triton and its C compiler, the optimizer's state is not checked.
-"""
+"""The Triton kernel that sums the chunks of any number of tensors in one launch."""
 
 from __future__ import annotations
 

@@ -9,9 +9,6 @@ For that, each rank's MLP columns and tokens are padded to multiples of 16, or o
 weights, from which the full replicas cast theirs too, and otherwise the dequantized ones.
 
 With any parameter gather, a guest quantizes its own shards, which takes 2 more bytes per weight.
-
-A guest's attention uses the model's dtype. Its current scaling needs Transformer Engine 2.2, and
-the job's amax history omits its samples.
 """
 
 from __future__ import annotations

@@ -2,10 +2,6 @@
 
 The pipeline must therefore come from Megatron's arguments or Bridge's config. A guest always
 spreads the layers evenly, and has virtual stages only if the job does.
-
-It needs neither padding nor new kernels, but gains less if the job's pipeline already balances the
-output layer. Connecting it to all other ranks lengthens each recovery, so a very large job drops it
-instead.
 """
 
 from __future__ import annotations
