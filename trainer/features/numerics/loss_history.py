@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import bisect
 import io
-import queue
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
@@ -22,6 +20,7 @@ from everstep.elastic.run_files.lines import DamagedFile, lines_forward, parse
 from everstep.elastic.run_files.output import say
 from everstep.elastic.run_files.run_dir import STEPS
 from everstep.trainer.base.assignment import RankContext
+from everstep.trainer.base.interruption import in_background
 from everstep.trainer.features.numerics.judging.loss_curve import LossCurve, Point
 from everstep.trainer.hooks import library
 
@@ -64,11 +63,9 @@ def restore(
 
 def _read_in_time(path: Path, steps: range) -> list[Point]:
     """Read a curve in another thread, because training must not hang with the run's storage."""
-    read: queue.SimpleQueue[list[Point]] = queue.SimpleQueue()
-    threading.Thread(target=lambda: read.put(read_points(path, steps)), daemon=True).start()
     try:
-        return read.get(timeout=READ_SECONDS)
-    except queue.Empty:
+        return in_background(lambda: read_points(path, steps), "loss curve").result(READ_SECONDS)
+    except TimeoutError:
         say(f"WARNING: Spike detection starts over, because reading {path} takes too long.")
         return []
 

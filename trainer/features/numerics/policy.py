@@ -11,7 +11,6 @@ from everstep.elastic.protocol.anomalies import Diagnosis, Remedy
 from everstep.ntp.layout.ranges import Range
 from everstep.trainer.features.numerics.diagnosis import NOT_FINITE, RerunVerdict
 from everstep.trainer.features.numerics.judging.loss_curve import Reading
-from everstep.trainer.features.numerics.judging.policy import remedy_for
 
 _REPEAT: Final = RerunVerdict(Diagnosis.UNDECIDED, Remedy.REDO, (), "the step is repeated")
 
@@ -86,16 +85,23 @@ class Policy:
     def applied_to(
         self, found: RerunVerdict, step: int, *, may_apply: bool, in_a_row: int = 1
     ) -> RerunVerdict:
-        """Replace a halt, with which a diagnosis ends if it blames no GPU, by the user's choice."""
+        """Replace a halt, with which a diagnosis ends if it blames no GPU, by the user's choice.
+
+        `may_apply` says that the step's update is usable, as that of a NaN is not.
+        """
         settings = self.settings
         if found.remedy is not Remedy.HALT or not (may_apply or settings.on_correct_result):
             return found
-        remedy = remedy_for(
-            settings,
-            is_undecided=found.diagnosis is Diagnosis.UNDECIDED and not may_apply,
-            may_apply=may_apply,
-            has_lasted=in_a_row >= self.patience,
-        )
+        policy = settings.on_correct_result
+        is_undecided = found.diagnosis is Diagnosis.UNDECIDED and not may_apply
+        if policy == "halt" or (is_undecided and settings.on_undecided == "exit"):
+            remedy = Remedy.HALT
+        elif policy == "rollback" and (in_a_row >= self.patience or not may_apply):
+            remedy = Remedy.ROLLBACK
+        elif policy == "skip_batch" or not may_apply:
+            remedy = Remedy.SKIP
+        else:
+            remedy = Remedy.CONTINUE
         reason = found.reason
         if remedy is Remedy.SKIP and (skips := self._skips_before(step)) >= settings.max_skips:
             remedy = Remedy.CONTINUE if may_apply else Remedy.HALT

@@ -80,18 +80,13 @@ class SpikeDetector:
     """
 
     def __init__(self, settings: SpikeConfig) -> None:
-        self._settings = settings
-        self.forget()
-
-    def forget(self) -> None:
-        """Discard the recorded losses and gradient norms, so that spike detection starts over."""
         self._loss: _Series
         self._grad_norm: _Series
-        if self._settings.rule == "megatron":
-            self._loss, self._grad_norm = (_LargestOfFirst(self._settings) for _ in range(2))
+        if settings.rule == "megatron":
+            self._loss, self._grad_norm = (_LargestOfFirst(settings) for _ in range(2))
         else:
-            self._loss = _Scatter(self._settings)
-            self._grad_norm = _OfLogarithm(_Scatter(self._settings))
+            self._loss = _Scatter(settings)
+            self._grad_norm = _OfLogarithm(_Scatter(settings))
         self.in_a_row = 0
 
     @property
