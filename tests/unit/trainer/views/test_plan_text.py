@@ -57,8 +57,8 @@ def test_a_guest_is_shown_beside_the_dropped_replica_with_its_memory(plan):
     assert code == 0, text
     assert (
         "with 3 of 4 replicas at full TP, 1 guest at TP1 and the same global batch, at 87% of its "
-        "throughput (70% without guests) a GPU of a full replica then holds 14.7 MB instead of "
-        "11.0 MB, and a GPU of a guest holds 284 MB"
+        "throughput (70% without guests) A guest is a replica at reduced TP. a GPU of a full "
+        "replica then holds 14.7 MB instead of 11.0 MB, and a GPU of a guest holds 284 MB"
     ) in text
 
 
