@@ -30,7 +30,7 @@ _IN_BETWEEN: Final = {
     __name__,
     "everstep.trainer.inspection.private_files",
     "everstep.trainer.inspection.read_only_programs",
-    "everstep.trainer.script.interception",
+    "everstep.trainer.script.file_view",
 }
 
 

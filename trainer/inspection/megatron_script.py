@@ -49,7 +49,6 @@ from everstep.trainer.launch.reading.flags import Flags, without_hooks
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive
 from everstep.trainer.script.execs import Exec, on_exec
-from everstep.trainer.script.interception import intercept
 from everstep.trainer.script.plain_load import PlainLoad
 from everstep.trainer.script.tracebacks import users_traceback
 
@@ -155,11 +154,12 @@ class _Read:
             replace(self, script=made.script, execs=self.execs + 1, files=files())._exec(made)
 
         on_exec(self.script, follow)
-        self.process.files.install()
+        view = self.process.files
+        view.install()
         for folder in folders:
             Path(folder).mkdir(parents=True, exist_ok=True)
         # `torch.save` opens its file in native code.
-        intercept(torch.serialization, "_open_zipfile_writer", self.process.files.change)
+        view.intercept(torch.serialization, "_open_zipfile_writer", view.change)
         reading.read(self.script, stand_ins, found, end)
 
     def _exec(self, made: Exec) -> NoReturn:

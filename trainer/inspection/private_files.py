@@ -1,17 +1,12 @@
 """Gives a script that is being read a copy-on-write view of the file system.
 
 The script sees its own changes, and nobody else does. Undoing real changes would not be safe, since
-all nodes read the script at once, and an update is checked while the job trains. The view consists
-of wrappers around Python's functions, so native code and other programs see the real files.
+all nodes read the script at once, and an update is checked while the job trains.
 """
 
 from __future__ import annotations
 
-import builtins
 import errno
-import io
-import linecache
-import operator
 import os
 import re
 import shutil
@@ -20,24 +15,20 @@ import tempfile
 import traceback
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import partial, update_wrapper
-from importlib import import_module
+from functools import partial
 from pathlib import Path
 from stat import S_ISDIR
 from typing import Any, Final
-from urllib.parse import quote, unquote, urlsplit
 from uuid import uuid4
 
 from everstep.trainer.inspection import read_only_programs
-from everstep.trainer.script.file_changes import WRITING
-from everstep.trainer.script.interception import Function, Plain, Scan, intercept
+from everstep.trainer.script.file_view import FileView, Plain
 
 MAX_BYTES: Final = 2**30
 """The limit of the private files, which share the temporary directory with the whole node."""
 LOOKS_AT: Final = "everstep.looks_at"
 """The audit event for a path that is read or tested. Python has none for the tests."""
 _MAX_COPIED_BYTES: Final = MAX_BYTES // 4
-_READ_ONLY_OPTIONS: Final = {"mode=ro", *(f"immutable={it}" for it in ("1", "true", "yes", "on"))}
 _MAX_LINKS: Final = 40
 _KEEPS_A_CACHE: Final = re.compile(
     r"(huggingface_hub|modelscope|datasets\.(load|builder)|transformers\.dynamic_module_utils"
@@ -46,12 +37,10 @@ _KEEPS_A_CACHE: Final = re.compile(
 """The modules whose downloads and builds are loaded by native code, and serve the ranks too."""
 _MAY_MISS_A_FILE: Final = re.compile("CalledProcessError|unable to open|os error 2")
 """The errors of programs and native code that do not name the file."""
-_LOOKING: Final = ("stat", "access", "statvfs", "listxattr", "getxattr")
-_CHANGING: Final = ("chmod", "chown", "utime", "truncate", "setxattr", "removexattr")
 
 
 @dataclass
-class PrivateFiles:
+class PrivateFiles(FileView):
     """The view, whose files are in `folder`. With `creates_for_real`, only old files are spared."""
 
     folder: Path
@@ -69,35 +58,11 @@ class PrivateFiles:
         """Put this process and its forks into the view, for good."""
         if not self.creates_for_real:
             read_only_programs.install(self.folder, _is_for_a_cache)
-        handlers: dict[str, Plain] = {
-            **dict.fromkeys(_LOOKING, self._look),
-            **dict.fromkeys(("lstat", "readlink"), self._look_at_link),
-            **dict.fromkeys(_CHANGING, self.change),
-            **dict.fromkeys(("mkdir", "mkfifo", "mknod"), self._create),
-            **dict.fromkeys(("remove", "unlink", "rmdir"), self._remove),
-            **dict.fromkeys(("rename", "replace"), self._rename),
-            **dict.fromkeys(("link", "symlink"), self._link),
-            **dict.fromkeys(("listdir", "scandir"), self._list),
-            **dict.fromkeys(("chdir", "fchdir"), self._enter),
-            "getcwd": lambda _: str(self._working_directory),
-            "open": self._open,
-        }
-        for name, handler in handlers.items():
-            intercept(os, name, handler)
-        intercept(shutil, "rmtree", self._remove_tree)
-        # Python can be built without SQLite.
-        with suppress(ImportError):
-            for name in "sqlite3", "sqlite3.dbapi2":
-                intercept(import_module(name), "connect", self._connect)
-        # `inspect.stack()` runs this for every frame. At worst, it now reads a private file again.
-        intercept(linecache, "checkcache", operator.call)
-        opening = update_wrapper(Function(partial(_open_file, io.open)), io.open)
-        vars(builtins)["open"] = vars(io)["open"] = opening
-        # Python 3.13 keeps the functions for `Path.glob` in a class.
-        globber = getattr(sys.modules.get("glob"), "_StringGlobber", None)
-        for name in "scandir", "lstat":
-            if getattr(globber, name, None) is getattr(os, name).__wrapped__:
-                setattr(globber, name, getattr(os, name))
+        super().install()
+        for name in "chdir", "fchdir":
+            self.intercept(os, name, self._enter)
+        self.intercept(os, "getcwd", lambda _: str(self._working_directory))
+        self.intercept(shutil, "rmtree", self._remove_tree)
         sys.addaudithook(self._audit)
 
     def size(self) -> int:
@@ -114,17 +79,6 @@ class PrivateFiles:
             shutil.rmtree(path, ignore_errors=True)
             with suppress(OSError):
                 path.unlink()
-
-    def change(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> Any:
-        """Call a function that changes or creates the file `path`."""
-        if not isinstance(path, str | bytes | os.PathLike):
-            return plain(path, *args, **kwargs)
-        seen = self._resolve(
-            path, kwargs.get("dir_fd"), follows=kwargs.get("follow_symlinks", True)
-        )
-        if self._place(seen).is_dir() and not self._may_change(seen):
-            return None
-        return plain(str(self._writable(seen)), *args, **kwargs)
 
     def may_have_caused(self, error: str) -> bool:
         """Return whether a script may have failed because only Python sees its new files."""
@@ -170,7 +124,7 @@ class PrivateFiles:
                 return self._places[above] / seen.relative_to(above)
         return seen
 
-    def _for_reading(self, path: Any, folder: int | None = None, *, follows: bool = True) -> Any:
+    def for_reading(self, path: Any, folder: int | None = None, *, follows: bool = True) -> Any:
         sys.audit(LOOKS_AT, path)
         if not (self._places and path and isinstance(path, str | bytes | os.PathLike)):
             return path
@@ -179,6 +133,14 @@ class PrivateFiles:
         if "-packages/" in name and not any("-packages/" in str(it) for it in self._places):
             return path
         return str(self._place(self._resolve(path, folder, follows=follows)))
+
+    def for_writing(
+        self, path: Any, folder: int | None = None, *, follows: bool = True, keeps: bool = True
+    ) -> Any:
+        seen = self._resolve(path, folder, follows=follows)
+        if self._place(seen).is_dir() and not self._may_change(seen):
+            return None
+        return str(self._writable(seen, keeps_content=keeps))
 
     def _new_place(self) -> Path:
         return self.folder / uuid4().hex
@@ -212,43 +174,21 @@ class PrivateFiles:
                 os.truncate(copy, size)
         return self._place(seen)
 
-    def _look(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> Any:
-        follows = kwargs.get("follow_symlinks", True)
-        return plain(
-            self._for_reading(path, kwargs.get("dir_fd"), follows=follows), *args, **kwargs
-        )
-
-    def _look_at_link(self, plain: Plain, path: Any, *, dir_fd: int | None = None) -> Any:
-        return plain(self._for_reading(path, dir_fd, follows=False), dir_fd=dir_fd)
-
     def _open(self, plain: Plain, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
-        if not flags & WRITING:
-            return self._look(plain, path, flags, *args, **kwargs)
         if flags & os.O_EXCL and flags & os.O_CREAT:
             return self._create(plain, path, flags, *args, **kwargs)
-        seen = self._resolve(path, kwargs.get("dir_fd"))
-        place = self._writable(seen, keeps_content=not flags & os.O_TRUNC)
-        return plain(place, flags, *args, **kwargs)
+        return super()._open(plain, path, flags, *args, **kwargs)
 
-    def _connect(self, plain: Plain, database: Any, *args: Any, **kwargs: Any) -> Any:
-        """Open a private copy of an SQLite database, which native code would change for real."""
-        name = os.fsdecode(database)
-        uri = urlsplit(name) if name.startswith("file:") else None
-        path = unquote(uri.path) if uri else name
-        if path in ("", ":memory:") or (uri and "mode=memory" in uri.query):
-            return plain(database, *args, **kwargs)
+    def _for_database(self, path: str, *, is_read_only: bool) -> Any:
         seen = self._resolve(path)
         old = self._place(seen)
-        place = old
         # A database that is too large to copy is usually a data set, which must stay readable.
         is_large = old.exists() and old.stat().st_size >= _MAX_COPIED_BYTES
-        is_read_only = uri and _READ_ONLY_OPTIONS.intersection(uri.query.lower().split("&"))
-        if not (is_large or is_read_only):
-            place = self._writable(seen)
+        place = old if is_large or is_read_only else self._writable(seen)
         for suffix in ("-wal", "-journal") if place != old else ():
             with suppress(FileNotFoundError):
                 shutil.copy(f"{old}{suffix}", f"{place}{suffix}")
-        return plain(f"file:{quote(str(place))}?{uri.query}" if uri else place, *args, **kwargs)
+        return place
 
     def _create(self, plain: Plain, path: Any, *args: Any, **kwargs: Any) -> Any:
         seen = self._resolve(path, kwargs.pop("dir_fd", None), follows=False)
@@ -315,13 +255,8 @@ class PrivateFiles:
         kept = {at.name: at for at in self._place(seen).iterdir() if at.name not in changed}
         return kept | {name: at for name, at in changed.items() if os.path.lexists(at)}
 
-    def _list(self, plain: Plain, path: Any = ".") -> Any:
-        if not (self._places and isinstance(path, str | os.PathLike)):
-            return plain(path)
-        names = [*self._entries(self._resolve(path))]
-        if plain.__name__ == "listdir":
-            return names
-        return Scan.of(path, names)
+    def _names_in(self, path: Any) -> list[str] | None:
+        return [*self._entries(self._resolve(path))] if self._places else None
 
     def _enter(self, _: Plain, path: Any) -> None:
         seen = self._resolve("-", path).parent if isinstance(path, int) else self._resolve(path)
@@ -332,12 +267,6 @@ class PrivateFiles:
 def _is_for_a_cache() -> bool:
     frames = traceback.walk_stack(sys._getframe())
     return any(_KEEPS_A_CACHE.match(str(it.f_globals.get("__name__"))) for it, _ in frames)
-
-
-def _open_file(plain: Plain, *args: Any, **kwargs: Any) -> Any:
-    # The opener is the eighth parameter.
-    opener = (args[7] if args[7:] else kwargs.get("opener")) or partial(os.open, mode=0o666)
-    return plain(*args[:7], **kwargs | {"opener": opener})
 
 
 def _check_writable(folder: Path) -> None:

@@ -12,8 +12,6 @@ The module does not import torch.
 from __future__ import annotations
 
 import _posixshmem  # type: ignore[import-not-found]
-import builtins
-import io
 import multiprocessing.spawn
 import os
 import re
@@ -22,9 +20,8 @@ import sys
 import tempfile
 import threading
 import traceback
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial, update_wrapper
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, suppress
 from importlib.machinery import SourceFileLoader
 from importlib.util import find_spec
 from pathlib import Path
@@ -38,6 +35,7 @@ from everstep.elastic.linux.system_calls import memfd_create
 from everstep.elastic.run_files.output import STDERR, STDOUT
 from everstep.trainer.base import unwinding
 from everstep.trainer.script.file_changes import WRITING, changed_paths
+from everstep.trainer.script.file_view import FileView, Plain
 
 _COMPILER: Final = re.compile(
     r"(torch\._(inductor|dynamo|functorch)|triton|transformer_engine|cutlass|tilelang)\b"
@@ -62,20 +60,21 @@ class Refused(BaseException):
 
 
 class _Thread(threading.local):
-    is_exempt = False
+    is_opening = False
 
 
-class Isolation:
+class Isolation(FileView):
     """Isolates this process and its forks, from its creation until `end`.
 
     `refusal` says what the script was first kept from doing, even if another thread tried it.
     It names the script as `actor`.
     """
 
+    shows_changes = False
+
     def __init__(self, actor: str) -> None:
         self._actor = actor
         self.refusal = ""
-        self.is_active = True
         self._thread = _Thread()
         self._undo = ExitStack()
         self._earlier_threads = {*threading.enumerate()}
@@ -84,9 +83,9 @@ class Isolation:
         self._temporary_roots = {_real(tempfile.gettempdir()), _real("/dev/shm")}
         self._temporary: set[Path] = set()
         # These stay alive, because Dynamo remembers the built-in functions by their ids.
-        self._replacements: list[_Intercepted] = []
+        self._replacements: list[Plain] = []
         self._discard_output()
-        self._discard_file_changes()
+        self.install()
         # Unlike a fork, such a process would not be isolated.
         self.forbid(multiprocessing.spawn, "get_preparation_data", "spawns a Python process")
         for name in "shm_open", "shm_unlink":
@@ -112,14 +111,9 @@ class Isolation:
         self.refusal = self.refusal or f"{self._actor} {deed}"
         unwinding.leave(Refused(self.refusal))
 
-    def intercept(self, owner: object, name: str, handler: Callable[..., Any]) -> None:
-        """Pass a module's function and the arguments of each call to `handler`, until `end`."""
-        self._replacements.append(intercepted := _Intercepted(self, getattr(owner, name), handler))
-        self._undo.enter_context(patch.object(owner, name, intercepted))
-
     def forbid(self, owner: object, name: str, deed: str) -> None:
         """Refuse the calls of a function or method until `end`."""
-        self.intercept(owner, name, lambda *_, **__: self.refuse(deed))
+        self.replace(owner, name, lambda *_, **__: self.refuse(deed))
 
     def may_change(self, path: Any, folder: int | None = None) -> bool:
         """Return whether the caller may change a file. `folder` is a call's `dir_fd`."""
@@ -157,23 +151,23 @@ class Isolation:
             self._undo.callback(os.dup2, real, stream)
         self._undo.callback(_flush_output)
 
-    def _discard_file_changes(self) -> None:
-        self.intercept(builtins, "open", self._open_file)
-        self.intercept(io, "open", self._open_file)
-        self.intercept(os, "open", self._open_descriptor)
-        for name in "mkdir", "rmdir", "remove", "unlink", "truncate", "chmod", "utime":
-            self.intercept(os, name, self._change)
-        for name in "rename", "replace", "link", "symlink":
-            self.intercept(os, name, self._move)
+    def _put(self, owner: object, name: str, function: Plain) -> None:
+        self._replacements.append(function)
+        self._undo.enter_context(patch.object(owner, name, function))
 
-    def _open_file(self, plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        kwargs["opener"] = kwargs.get("opener") or partial(os.open, mode=0o666)
-        with self._exempt():
-            return plain(*args, **kwargs)
+    def for_writing(self, path: Any, folder: int | None = None, **_: bool) -> Any:
+        return path if self.may_change(path, folder) else None
 
-    def _open_descriptor(
-        self, plain: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any
-    ) -> int:
+    def _open_file(self, plain: Plain, *args: Any, **kwargs: Any) -> Any:
+        # Python's audit event names the real file, before `_open` replaces it.
+        before = self._thread.is_opening
+        self._thread.is_opening = True
+        try:
+            return super()._open_file(plain, *args, **kwargs)
+        finally:
+            self._thread.is_opening = before
+
+    def _open(self, plain: Plain, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
         folder = kwargs.get("dir_fd")
         has_name = flags & os.O_TMPFILE != os.O_TMPFILE
         if flags & WRITING and has_name and not self.may_change(path, folder):
@@ -185,8 +179,7 @@ class Isolation:
                 self.refuse(f"edits {real}")
             if real != Path(os.devnull):
                 return _stand_in_for(str(real))
-        with self._exempt():
-            return plain(path, flags, *args, **kwargs)
+        return plain(path, flags, *args, **kwargs)
 
     def _private_lock(self) -> int:
         """Open a lock file that delays no rank. `filelock` rejects one that has no name."""
@@ -194,25 +187,16 @@ class Isolation:
         self._undo.callback(os.unlink, name)
         return descriptor
 
-    def _change(self, plain: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
-        if self.may_change(path, kwargs.get("dir_fd")):
-            with self._exempt():
-                plain(path, *args, **kwargs)
+    def _remove(self, plain: Plain, path: Any, *, dir_fd: int | None = None) -> None:
+        self.change(plain, path, dir_fd=dir_fd)
 
-    def _move(
-        self, plain: Callable[..., None], src: Any, dst: Any, *args: Any, **kwargs: Any
-    ) -> None:
-        if self.may_change(src) and self.may_change(dst):
-            plain(src, dst, *args, **kwargs)
+    def _rename(self, plain: Plain, source: Any, target: Any, *args: Any, **kwargs: Any) -> None:
+        folder = kwargs.get("dst_dir_fd", kwargs.get("dir_fd"))
+        if self.may_change(source, kwargs.get("src_dir_fd")) and self.may_change(target, folder):
+            plain(source, target, *args, **kwargs)
 
-    @contextmanager
-    def _exempt(self) -> Iterator[None]:
-        before = self._thread.is_exempt
-        self._thread.is_exempt = True
-        try:
-            yield
-        finally:
-            self._thread.is_exempt = before
+    def _link(self, plain: Plain, source: Any, path: Any, *args: Any, **kwargs: Any) -> None:
+        self._rename(plain, source, path, *args, **kwargs)
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         # Python cannot remove an audit hook.
@@ -238,7 +222,7 @@ class Isolation:
                 # With PYTHONPYCACHEPREFIX, the folders for bytecode have the names of the sources'.
                 pass
             # `rmtree` removes each file through `os`.
-            case _ if event != "shutil.rmtree" and not self._thread.is_exempt:
+            case _ if event != "shutil.rmtree" and not (self.is_at_work or self._thread.is_opening):
                 for changed in changed_paths(event, arguments):
                     self._check_change(changed)
 
@@ -263,26 +247,6 @@ class Isolation:
         if not (_ONLY_ASKS.fullmatch(line) or _is_compiling() or _is_within("ctypes.util")):
             # The arguments may hold a secret.
             self.refuse(f"runs {line.partition(' ')[0]}")
-
-
-class _Intercepted:
-    """A function's replacement, which a module may import by name and keep after the isolation.
-
-    Like a built-in function, it does not become a method when a class stores it.
-    """
-
-    def __init__(
-        self, isolation: Isolation, plain: Callable[..., Any], handler: Callable[..., Any]
-    ) -> None:
-        update_wrapper(self, plain)
-        self._isolation = isolation
-        self._plain = plain
-        self._handler = handler
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if self._isolation.is_active:
-            return self._handler(self._plain, *args, **kwargs)
-        return self._plain(*args, **kwargs)
 
 
 def _stand_in_for(name: str) -> int:

@@ -40,9 +40,9 @@ class Peers:
             lambda _, rank, size, __: LocalGroup(rank, size, self),
             devices=["cpu", "cuda"],
         )
-        isolation.intercept(c10d, "rendezvous", _meet_nobody)
-        isolation.intercept(c10d, "_store_based_barrier", lambda *_, **__: None)
-        isolation.intercept(
+        isolation.replace(c10d, "rendezvous", _meet_nobody)
+        isolation.replace(c10d, "_store_based_barrier", lambda *_, **__: None)
+        isolation.replace(
             c10d,
             "_new_process_group_helper",
             lambda plain, *args, **kwargs: wrap(plain, self._create_group)(*args, **kwargs),

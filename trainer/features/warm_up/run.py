@@ -163,9 +163,9 @@ def _isolate_torch(isolation: Isolation) -> None:
 
     Peers(isolation).replace_backends()
     for owner in torch, torch.UntypedStorage:
-        isolation.intercept(owner, "from_file", map_file)
-    isolation.intercept(torch.serialization, "_open_zipfile_writer", open_archive)
-    isolation.intercept(safetensors.torch, "serialize_file", lambda *_, **__: None)
+        isolation.replace(owner, "from_file", map_file)
+    isolation.replace(torch.serialization, "_open_zipfile_writer", open_archive)
+    isolation.replace(safetensors.torch, "serialize_file", lambda *_, **__: None)
     isolation.forbid(torch.autograd.profiler, "_prepare_profiler", "starts torch's profiler")
 
 

@@ -2,6 +2,7 @@
 
 The emulator starts with the interpreter. Most processes never import torch, and must not pay for
 it, so each part of the emulator is installed when the package that needs it is imported.
+The probe of `everstep verify` installs itself in the same way.
 """
 
 from __future__ import annotations
@@ -24,11 +25,16 @@ def before_import(name: str, action: Callable[[], object]) -> None:
     _FINDER.watch(name, _FINDER.before, action)
 
 
-def after_import(name: str, action: Callable[[Any], object]) -> None:
-    """Call `action(module)` when the module `name` has been executed, or now if it already was."""
+def after_import(name: str, action: Callable[[Any], object], *, always: bool = False) -> None:
+    """Call `action(module)` when the module `name` has been executed, or now if it already was.
+
+    With `always`, it is also called whenever the module is executed again.
+    """
+    if always:
+        _FINDER.watch(name, _FINDER.always, action)
     if name in sys.modules:
         action(sys.modules[name])
-    else:
+    elif not always:
         _FINDER.watch(name, _FINDER.after, action)
 
 
@@ -38,6 +44,7 @@ class _Finder:
     def __init__(self) -> None:
         self.before: dict[str, list[_Action]] = defaultdict(list)
         self.after: dict[str, list[_Action]] = defaultdict(list)
+        self.always: dict[str, list[_Action]] = defaultdict(list)
         self._searching: set[str] = set()
 
     def watch(self, name: str, actions: dict[str, list[_Action]], action: _Action) -> None:
@@ -46,7 +53,8 @@ class _Finder:
             sys.meta_path.insert(0, self)
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name in self._searching or not (name in self.before or name in self.after):
+        is_watched = name in self.before or name in self.after or name in self.always
+        if name in self._searching or not is_watched:
             return None
         self._searching.add(name)
         try:
@@ -63,6 +71,9 @@ class _Finder:
                 action()
             execute(module)
             for action in self.after.pop(name, ()):
+                action(module)
+            # A loader may serve many modules.
+            for action in self.always.get(name, ()) if module.__spec__ is spec else ():
                 action(module)
 
         vars(spec.loader).update(exec_module=exec_module)

@@ -1,6 +1,7 @@
 """Puts the probe into torch, Megatron and the loggers, each as the script imports it.
 
 A fork may lack any of these names, so several of them lead to the same settings.
+everstep's own hooks come later, when the script's import statement ends, and so wrap the probe's.
 """
 
 from __future__ import annotations
@@ -20,9 +21,8 @@ import msgspec
 
 from everstep.trainer.hooks.imports import after_each_module
 from everstep.trainer.hooks.wrapping import Call, around
-from everstep.trainer.script.interception import Plain, intercept
+from everstep.trainer.tools.emulator.imports import after_import
 from everstep.trainer.tools.verify.orders import VARIABLE, Orders
-from everstep.trainer.tools.verify.probe.imports import after_import
 from everstep.trainer.tools.verify.probe.outputs import Outputs
 from everstep.trainer.tools.verify.probe.overlay import Overlay
 
@@ -50,9 +50,10 @@ class _Probe:
     def install(self) -> None:
         sys.addaudithook(self._outputs.audit)
         self._overlay.install()
-        after_import("sqlite3", self._redirect_databases)
-        after_import("torch", lambda: self._updates)
-        after_import("megatron.core.optimizer.optimizer", self._watch_megatron_optimizers)
+        # A recovery in place may have the script import a module anew.
+        after = partial(after_import, always=True)
+        after("torch", lambda _: self._updates)
+        after("megatron.core.optimizer.optimizer", self._watch_megatron_optimizers)
         hooks: dict[str, Callable[[Call], Any]] = {
             "megatron.training.arguments:parse_args": self._parse,
             "megatron.training.arguments:validate_args": self._configure,
@@ -76,7 +77,7 @@ class _Probe:
         }
         for name, hook in hooks.items():
             module, path = name.split(":")
-            after_import(module, partial(_wrap_if_present, module, path, hook))
+            after(module, partial(_wrap_if_present, path, hook))
         after_each_module(self._watch_copy_of_loop)
 
     def _watch_copy_of_loop(self, module: ModuleType) -> None:
@@ -91,14 +92,14 @@ class _Probe:
 
         return Updates(self._orders, self._outputs, self._iteration)
 
-    def _watch_megatron_optimizers(self) -> None:
+    def _watch_megatron_optimizers(self, module: ModuleType) -> None:
         def watch(kind: Any) -> None:
             if "step" in vars(kind):
                 around(kind, "step", self._updates.megatron_update)
             for subclass in kind.__subclasses__():
                 watch(subclass)
 
-        base = sys.modules["megatron.core.optimizer.optimizer"].MegatronOptimizer
+        base = module.MegatronOptimizer
         around(base, "__init__", self._updates.build_megatron_optimizer)
         watch(base)
         base.__init_subclass__ = classmethod(watch)
@@ -157,17 +158,8 @@ class _Probe:
 
     def _save(self, call: Call) -> Any:
         self._outputs.check_save(file := call.arguments["f"])
-        call.arguments["f"] = self._overlay.for_writing(file, keeps_content=False)
+        call.arguments["f"] = self._overlay.for_writing(file, keeps=False)
         return call()
-
-    def _redirect_databases(self) -> None:
-        def connect(plain: Plain, database: Any, *args: Any, **kwargs: Any) -> Any:
-            is_file = not os.fsdecode(database).startswith((":memory:", "file:"))
-            return plain(
-                self._overlay.for_writing(database) if is_file else database, *args, **kwargs
-            )
-
-        intercept(sys.modules["sqlite3"], "connect", connect)
 
     def _open_tensorboard(self, call: Call) -> None:
         name = "logdir" if "logdir" in call.arguments else "log_dir"
@@ -179,8 +171,8 @@ class _Probe:
         return call()
 
 
-def _wrap_if_present(module: str, path: str, hook: Callable[[Call], Any]) -> None:
+def _wrap_if_present(path: str, hook: Callable[[Call], Any], module: ModuleType) -> None:
     inside, _, name = path.rpartition(".")
-    owner = getattr(sys.modules[module], inside, None) if inside else sys.modules[module]
+    owner = getattr(module, inside, None) if inside else module
     if owner is not None and hasattr(owner, name):
         around(owner, name, hook)
