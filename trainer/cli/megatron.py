@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -194,9 +195,10 @@ def _run_node(launch: Launch, allocation: Allocation, run_dir: Path) -> int:
 
 def _run_here(launch: Launch) -> None:
     from everstep.elastic.checkpoint.paths import is_in_bucket
+    from everstep.trainer.launch.reading.hidden_runs import leave_pointer
     from everstep.trainer.launch.reading.read_job import with_faults
-    from everstep.trainer.launch.reading.run_dirs import known_save
     from everstep.trainer.launch.reading.script_job_file import job_file, job_notes, job_to_run
+    from everstep.trainer.script.plain_load import known_save
 
     with refusing(ValueError):
         with refusing(OSError), _hinting_at_order(launch.arguments):
@@ -208,13 +210,18 @@ def _run_here(launch: Launch) -> None:
         for note in job_notes(job):
             say(note)
         config, faults = job_to_run(job, launch)
-        run_dir = launch.run_dir or job.run_dir
-        if launch.run_dir is None and is_in_bucket(known_save(config)):
+        if launch.run_dir is not None:
+            run_and_exit(config, faults, launch.run_dir)
+        run_dir = job.run_dir
+        follow_save = partial(leave_pointer, config.script.called)
+        if save := known_save(config):
+            follow_save(save)
+        if is_in_bucket(save):
             say(
                 f"--save is in a bucket, so the run's own files go to {run_dir}. If that does not "
                 "outlast this machine, give a --run-dir on a shared file system."
             )
-        run_and_exit(config, faults, run_dir, follows_save=launch.run_dir is None)
+        run_and_exit(config, faults, run_dir, follow_save=follow_save)
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NoReturn
 
@@ -80,7 +81,7 @@ def run_and_exit(
     run_dir: Path | None,
     *,
     new: bool = False,
-    follows_save: bool = False,
+    follow_save: Callable[[str], None] | None = None,
 ) -> NoReturn:
     """Run a job on this machine, print how it ended, and exit with the outcome's exit code."""
     from everstep.trainer.config.file import ConfigError
@@ -88,9 +89,7 @@ def run_and_exit(
     from everstep.trainer.launch.starting.prepare import RunRefused
 
     with refusing(RunRefused, ConfigError):
-        ended, loaded, target = run_job(
-            loaded, injected, run_dir, new=new, follows_save=follows_save
-        )
+        ended, loaded, target = run_job(loaded, injected, run_dir, new=new, follow_save=follow_save)
     skipped = ended.summary.get("skipped_updates", 0)
     warning = (
         f" WARNING: {skipped} updates were skipped because the loss or the gradients were not "

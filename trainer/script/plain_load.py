@@ -1,11 +1,12 @@
-"""What a command without hooks saves and loads, as far as Megatron's flags tell."""
+"""Where a job saves, and what a command without hooks loads, as far as Megatron's flags tell."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
-from everstep.elastic.checkpoint.paths import path_of
+from everstep.elastic.checkpoint.paths import is_in_bucket, path_of
 from everstep.elastic.config.command_line import differences, field_name, last_values
 from everstep.elastic.config.manual import MANUAL
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, trains_nothing
@@ -54,6 +55,23 @@ def save_without_hooks(config: RunConfig) -> str:
         return ""
     load = on_command_line(config.script.arguments)
     return config.megatron.plain_save or (load.save if load else "")
+
+
+def known_save(config: RunConfig) -> str:
+    """Return a job's --save as an absolute path or the URL of a bucket, or ""."""
+    if config.megatron.why_no_hooks:
+        return _usable(save_without_hooks(config))
+    return found_save(config)
+
+
+def found_save(config: RunConfig) -> str:
+    """Do what `known_save` does, with only what a read or the ranks have found."""
+    return _usable(config.megatron.plain_save or config.checkpoint.location)
+
+
+def _usable(save: str) -> str:
+    # Any other URL on the command line has been made absolute.
+    return save if is_in_bucket(save) or (Path(save).is_absolute() and ":/" not in save) else ""
 
 
 def why_no_restart(config: RunConfig) -> str:

@@ -8,8 +8,10 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from everstep.elastic.config.cluster import ParallelConfig
 from everstep.elastic.launch.announcements import announced
 from everstep.elastic.launch.kube_pods import AgentPods
+from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.journal.entry import JournalEntry
 from everstep.elastic.protocol.journal.job import FinishEntry, TookOverEntry
 from everstep.elastic.protocol.journal.notices import LauncherNotice
@@ -18,15 +20,13 @@ from everstep.elastic.run_files.journal import Listener
 from everstep.elastic.run_files.output import prefixed
 from everstep.elastic.run_files.script_output import WorkerLogs, passed_on, write_lines
 from everstep.health.formatting import step_name
-from everstep.trainer.config.run import RunConfig
-from everstep.trainer.views.run_name import name_of
 
 PATIENCE_SECONDS = 10.0
 """The time for which a node waits for a blocked terminal or log after its job has ended."""
 
 
 @contextmanager
-def shown_job(config: RunConfig, logs: Path, nodes: Collection[int]) -> Iterator[Listener]:
+def shown_job(run: RunSpec, parallel: ParallelConfig, nodes: Collection[int]) -> Iterator[Listener]:
     """Show the job's progress, and yield the listener that must be given the journal entries.
 
     The output of the ranks on `nodes` is shown too. On a terminal it appears above the live panel.
@@ -37,8 +37,7 @@ def shown_job(config: RunConfig, logs: Path, nodes: Collection[int]) -> Iterator
     from everstep.trainer.views.live import view
 
     output = console()
-    title = name_of(config, logs.parent)
-    sees_steps = not config.megatron.why_no_hooks
+    title = run.notify.name if run.notify else run.job
 
     def write(text: str) -> None:
         lines = text.removesuffix("\n")
@@ -49,20 +48,20 @@ def shown_job(config: RunConfig, logs: Path, nodes: Collection[int]) -> Iterator
             output.print(Segments([Segment(f"{lines}\n")]), crop=False)
 
     with (
-        view(output, title, config.parallel, config.train.steps, sees_steps) as listener,
-        passed_on(WorkerLogs(logs, nodes), write, PATIENCE_SECONDS),
+        view(output, title, parallel, run.shape.steps, _sees_steps(run)) as listener,
+        passed_on(WorkerLogs(run.logs, nodes), write, PATIENCE_SECONDS),
     ):
         yield listener
 
 
 @contextmanager
 def shown_leader(
-    config: RunConfig, name: str, pods: AgentPods | None, notify: Callable[[str], None]
+    run: RunSpec, name: str, pods: AgentPods | None, notify: Callable[[str], None]
 ) -> Iterator[Listener]:
     """Yield the listener that shows the journal while the controller `name` leads."""
     from everstep.trainer.views.event_text import Narrator
 
-    narrator = Narrator(sees_steps=not config.megatron.why_no_hooks)
+    narrator = Narrator(sees_steps=_sees_steps(run))
 
     def line(entry: JournalEntry) -> str | None:
         # Unlike a launcher's output, this has neither the steps nor a last line.
@@ -78,6 +77,10 @@ def shown_leader(
 
     with announced(line, notify, name, pods) as listener:
         yield listener
+
+
+def _sees_steps(run: RunSpec) -> bool:
+    return not run.shape.megatron.only_restarts
 
 
 def notifier(listener: Listener) -> Callable[[str], None]:

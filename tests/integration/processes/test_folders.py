@@ -23,7 +23,7 @@ from tests.e2e.torchrun.jobs import until
 
 
 def spec(run_dir, *settings):
-    return run_spec(load(DEMO, settings), (), run_dir, Role())
+    return run_spec(load(DEMO, settings), (), run_dir, Role(), None)
 
 
 @pytest.mark.parametrize("folder", ["{}", "{}/not/yet"])

@@ -19,6 +19,7 @@ from everstep.trainer.config.script import split_arguments
 from everstep.trainer.config.short_job import load_as_written
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading import flags, script_command
+from everstep.trainer.launch.reading.hints import code_for
 from everstep.trainer.launch.reading.read_job import read_job
 from everstep.trainer.launch.reading.shared_job import for_agent, for_command, for_controller
 from everstep.trainer.launch.starting.prepare import prepare
@@ -56,7 +57,7 @@ def reads(tmp_path, etcd, monkeypatch):
 
 def join_as_agent():
     config = for_agent(load_as_written(JOB), RUN)
-    run = run_spec(config, (), RUN, Role(range(1)))
+    run = run_spec(config, (), RUN, role := Role(range(1)), code_for(config, RUN, role))
 
     async def join():
         async with open_store(config.store, Path("etcd.log")) as store:

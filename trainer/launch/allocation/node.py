@@ -1,12 +1,11 @@
 """Runs one node of a Slurm or torchrun allocation, from its checks to its exit code.
 
-The nodes meet (`allocation_meeting`) and launch the job, and do both again whenever it loses its
+The nodes meet (`meeting`) and launch the job, and do both again whenever it loses its
 etcd or asks for it. Only node 0 prints the job's output. The other nodes write to their logs.
 """
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import math
 import os
@@ -20,13 +19,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import yaml
 from msgspec.structs import replace
 
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.host_shell import host_shell
-from everstep.elastic.allocation.launch_facts import LaunchFacts, standing_requests
-from everstep.elastic.allocation.node import JobOver, NodeWork, serve_node
 from everstep.elastic.allocation.node_membership import (
     NODES_LOST,
     End,
@@ -39,31 +35,19 @@ from everstep.elastic.allocation.requeues import Requeue
 from everstep.elastic.allocation.slurm import end_if_script_is_lost, forget_pty_port, is_abandoned
 from everstep.elastic.allocation.slurm_job import AllocationOutcome, SlurmJob
 from everstep.elastic.checkpoint.retries import retried
-from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.controller.restarts_job import WITHOUT_CHECKPOINT
-from everstep.elastic.faults.faults_file import dump_faults
-from everstep.elastic.launch.process_keeper import ProcessRefused
 from everstep.elastic.launch.signals import interrupt_on_signals, outlive_terminal, stop_signals
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.leader.notifier import tell_of_failure
-from everstep.elastic.linux.file_systems import outage_in, raising_only_outages
+from everstep.elastic.linux.file_systems import outage_in
 from everstep.elastic.linux.spool import flush_logs, open_spool
-from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.linux.threads import Threads
-from everstep.elastic.planning.choice import choose_on_nodes
 from everstep.elastic.planning.explain import few
-from everstep.elastic.planning.shape.job_shape import LaunchedNodes
-from everstep.elastic.protocol.plan import NoPlan
-from everstep.elastic.run_files.brief_journal import read_brief_journal
-from everstep.elastic.run_files.lines import replace_file
 from everstep.elastic.run_files.not_started import note_not_started
 from everstep.elastic.run_files.output import STDERR, STDOUT, last_line, say
 from everstep.elastic.run_files.own_errors import ErrorLog
-from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
-from everstep.elastic.run_files.tail import RunTail
+from everstep.elastic.run_files.run_dir import JOURNAL
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.elastic.store.port import StoreRefused, StoreUnavailable
-from everstep.elastic.store.private_etcd import PrivateEtcd
 from everstep.trainer.launch.allocation.end_file import end_of_outage, tell_batch_script
 from everstep.trainer.launch.allocation.meeting import (
     Meeting,
@@ -71,29 +55,18 @@ from everstep.trainer.launch.allocation.meeting import (
     ReadJob,
     Rendezvous,
     check_hard_links,
-    etcd_members,
-    job_file,
 )
-from everstep.trainer.launch.exit_codes import ExitCode, outcome_line
+from everstep.trainer.launch.allocation.node_work import NodeLeft, serve, size_of, work_of
+from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
 from everstep.trainer.launch.reading.early_settings import retry_seconds, trust_store
-from everstep.trainer.launch.recorded_command import record
 from everstep.trainer.launch.resuming.stored_run import may_have_saved_after
-from everstep.trainer.launch.starting.local import PASSWORD
-from everstep.trainer.launch.starting.prepare import Prepared, all_settings
-from everstep.trainer.launch.starting.roles import KUBE_NODE
-from everstep.trainer.launch.starting.srun_step import following_step
 from everstep.trainer.script.plain_load import why_no_restart
-from everstep.trainer.views.job_output import notifier, shown_job, shown_node
 
 FINAL = (ExitCode.COMPLETED, ExitCode.FAILED_ON_RESULT_VALIDATION)
 """The exit codes after which a job is never requeued."""
 MAIN_JOB_SECONDS = 15.0
 """The time between two questions of a single node to Slurm, whether its main job still runs."""
-
-
-class _NodeLeft(End, frozen=True):
-    """The departure of one node from a job that continues without it."""
 
 
 class _Signaled(BaseException):
@@ -238,7 +211,7 @@ class _Participant:
         """Tell the user and Slurm how the job has ended, and return the exit code."""
         allocation = self._allocation
         self._ignore_signals()
-        ends_job = not isinstance(end, _NodeLeft) and (
+        ends_job = not isinstance(end, NodeLeft) and (
             self._stands_in() if allocation.is_single else tells
         )
         tells |= ends_job
@@ -323,7 +296,7 @@ class _Participant:
             folder = self._watch.read(self._main_launch) if allocation.is_single else None
             if allocation.is_single and folder is None:
                 says = f"{allocation.name} does not run in {self._run_dir}, so this node leaves."
-                return _NodeLeft(ExitCode.UNDRAINED, says), True
+                return NodeLeft(ExitCode.UNDRAINED, says), True
             meeting = rendezvous.meet(folder)
         while True:
             if meeting.is_late and (left := self._leave_if_removed()):
@@ -358,11 +331,11 @@ class _Participant:
         membership = folder.read_or_raise(NodeMembership)
         return folder if membership and membership.allocation == self._allocation.name else None
 
-    def _leave_if_removed(self) -> _NodeLeft | None:
+    def _leave_if_removed(self) -> NodeLeft | None:
         with suppress(TimeoutError):
             why = self._slurm and Threads().submit(self._slurm.why_removed).result(ANSWER_SECONDS)
             if why:
-                return _NodeLeft(ExitCode.UNDRAINED, why)
+                return NodeLeft(ExitCode.UNDRAINED, why)
         return None
 
     @contextmanager
@@ -398,7 +371,7 @@ class _Participant:
             if meeting.tells and is_failure:
                 note_not_started(self._run_dir, membership.end.says)
             is_stray = allocation.is_array_task and 2 * len(membership.nodes) <= allocation.nodes
-            if is_failure and is_stray and _size(self._run_dir / JOURNAL):
+            if is_failure and is_stray and size_of(self._run_dir / JOURNAL):
                 # A few unfit nodes cannot refuse a run for the tasks that are still queued.
                 return End(NODES_LOST, membership.end.says), meeting.tells
             return membership.end, meeting.tells
@@ -407,71 +380,19 @@ class _Participant:
             say(f"WARNING: The job starts without {', '.join(few(absent))}.")
         if meeting.job is None:
             says = f"{meeting.info.name} does not join the job: {meeting.info.problem}"
-            return _NodeLeft(ExitCode.UNDRAINED, says), True
+            return NodeLeft(ExitCode.UNDRAINED, says), True
         if (end := meeting.folder.read(End)) is not None:
             return end, False
-        work = self._watch.outlast(partial(self._work, meeting, meeting.job))
+        work = self._watch.outlast(
+            partial(work_of, meeting, allocation, self._slurm, self._was_signaled)
+        )
         self._watch.outage = ""
-        journal_bytes = _size(self._run_dir / JOURNAL)
-        end, tells = _serve(work, meeting.job, self._stdout, self._watch)
-        self._has_journal |= _size(self._run_dir / JOURNAL) != journal_bytes
+        journal_bytes = size_of(self._run_dir / JOURNAL)
+        end, tells = serve(work, meeting.job, self._stdout, self._watch)
+        self._has_journal |= size_of(self._run_dir / JOURNAL) != journal_bytes
         self._has_trained |= work.has_trained()
         self._fruitless = 0 if work.has_trained() or end.relaunch else self._fruitless + 1
         return end, tells
-
-    def _work(self, meeting: Meeting, job: Prepared) -> NodeWork:
-        node = self._allocation.node
-        run = job.run
-        folder = meeting.folder
-        membership = meeting.membership
-        members = etcd_members(folder, membership)
-        is_private = not job.config.store.endpoints
-        store = members.access() if is_private else job.config.store
-        etcd = None
-        if is_private and node in members.places and not meeting.is_late:
-            etcd = PrivateEtcd(run.logs / f"etcd{node}.log", among=(members, node))
-        controller: tuple[str, ...] = ()
-        if any(info.node == node for info in membership.servers):
-            controller = _controller(job, store, job_file(folder, node))
-        if run.code and run.code.archive and node == membership.caller and not meeting.is_late:
-            # A node that joins would otherwise find the code of an earlier launch.
-            with raising_only_outages():
-                run.code.save(run.run_dir)
-        if node == membership.caller and not meeting.is_late:
-            record(run.run_dir, self._allocation.nodes, run.cluster.devices_per_node)
-        launched = None
-        if controller:
-            slurm = self._slurm
-            are_final = run.may_save and slurm is not None and slurm.can_requeue
-            are_final &= not (slurm and slurm.replaces_nodes(job.config.slurm))
-            launched = LaunchedNodes(len(membership.node_infos), membership.may_be_fewer, are_final)
-        bad_hosts = self._slurm.record().bad_hosts if self._slurm and controller else ()
-        continues = meeting.reason and node == membership.caller
-        journal = read_brief_journal(run.run_dir).entries if continues else []
-        # This file grows while the job trains.
-        progress = run.run_dir / (JOURNAL if job.config.megatron.why_no_hooks else STEPS)
-        progress_bytes = _size(progress)
-        return NodeWork(
-            run=run,
-            allocation=self._allocation,
-            folder=folder,
-            membership=membership,
-            host=meeting.host,
-            store=store,
-            slurm=job.config.slurm,
-            controller=controller,
-            is_private=is_private,
-            is_late=meeting.is_late,
-            etcd=etcd,
-            kube_node=os.environ.get(KUBE_NODE, ""),
-            facts=LaunchFacts(str(folder.path), launched, tuple(bad_hosts), meeting.reason),
-            standing_requests=standing_requests(journal),
-            slurm_job=self._slurm,
-            forecast=partial(_throughput_on, job),
-            may_meet_again=run.may_save,
-            has_trained=lambda: _size(progress) != progress_bytes,
-            was_signaled=self._was_signaled,
-        )
 
     def _with_requeue(self, end: End) -> tuple[End, Requeue]:
         """Decide whether Slurm is to requeue the job, and how."""
@@ -504,114 +425,3 @@ class _Participant:
         if self._meetings[-1].membership.end is None:
             self._meetings[-1].folder.amend(end)
         return end, requeue or Requeue()
-
-
-def _serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tuple[End, bool]:
-    name = work.allocation.node_name
-    is_first = not work.allocation.node
-    try:
-        with ExitStack() as showing:
-            if is_first:
-                if not work.is_late and (sentence := job.found.describe(job.run.run_dir)):
-                    say(sentence)
-                notify = showing.enter_context(_shown(job))
-            else:
-                node = work.allocation.node
-                showing.enter_context(shown_node(job.run.logs, node, stdout, say))
-                notify = say
-            if work.controller and not work.allocation.is_slurm:
-                nodes = work.allocation.nodes
-                step = following_step(job.config, job.run, notify, nodes=nodes, is_first=is_first)
-                showing.enter_context(step)
-            result = asyncio.run(serve_node(work, notify))
-    except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
-        if work.is_late or work.facts.reason or work.has_trained():
-            # The job is running, and continues without this node.
-            return _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
-        result = End(ExitCode.REFUSED, f"refused: On {name}: {error}", is_final=True)
-        has_run = any(info.saved >= 0 for info in work.membership.node_infos)
-        if watch.outage_in(error):
-            result = End(NODES_LOST, f"failed: On {name}: {error}")
-        elif has_run and isinstance(error, OSError | StoreUnavailable):
-            # The job is known to be valid, so this may be a full disk or a port of this node.
-            result = End(NODES_LOST, f"failed: On {name}: {error}")
-            if work.slurm_job is not None:
-                work.slurm_job.note_broken({name})
-    if (end := work.folder.read(End)) is not None:
-        return end, False
-    if result is None or (work.is_late and isinstance(result, End)):
-        return result or _NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job."), False
-    end = result if isinstance(result, End) else _end_of_job(result, work.allocation)
-    if work.allocation.is_single:
-        return end, False
-    tells = is_first
-    with suppress(OSError):
-        tells = work.folder.decide(end)
-    return work.folder.read(End) or end, tells
-
-
-def _end_of_job(over: JobOver, allocation: Allocation) -> End:
-    code = ExitCode.of(over.stop.outcome)
-    if over.by_user and not allocation.is_slurm:
-        # torchrun and Kubernetes restart every process that fails.
-        code = ExitCode.COMPLETED
-    says = outcome_line(over.stop.outcome, over.stop.reason)
-    return End(
-        code, says, meets_again=over.meets_again, is_final=over.by_user, relaunch=over.stop.relaunch
-    )
-
-
-def _throughput_on(job: Prepared, nodes: int) -> float:
-    forecast = choose_on_nodes(job.run.shape, nodes, job.run.cluster.devices_per_node)
-    return 0.0 if isinstance(forecast, NoPlan) else forecast.throughput
-
-
-def _size(path: Path) -> int:
-    with suppress(OSError):
-        return path.stat().st_size
-    return 0
-
-
-def _controller(job: Prepared, store: StoreConfig, path: Path) -> tuple[str, ...]:
-    """Write a controller's job file to `path`, and return the controller's command line."""
-    if store.password is not None:
-        os.environ[PASSWORD] = store.password.get_secret_value()
-        store = store.model_copy(update={"password_env": PASSWORD})
-    config = job.config.model_copy(update={"store": store})
-    _write_if_changed(path, yaml.safe_dump(all_settings(config)))
-    words = ["controller", str(path), "--run-dir", str(job.run.run_dir)]
-    if job.run.faults:
-        faults = path.with_suffix(".faults.yaml")
-        _write_if_changed(faults, dump_faults(job.run.faults))
-        words += ["--faults", str(faults)]
-    return as_child(sys.executable, "-m", "everstep", *words, ignores_stop_signals=True)
-
-
-def _write_if_changed(path: Path, text: str) -> None:
-    # A node that returns to its job then needs no quota.
-    if not path.exists() or path.read_bytes() != text.encode():
-        # The script's command may have secrets.
-        path.with_name(f"{path.name}.partial").touch(0o600)
-        replace_file(path, text.encode())
-
-
-@contextmanager
-def _shown(job: Prepared) -> Iterator[Callable[[str], None]]:
-    """Show the job's progress in a `with` block. Yield a function that prints an extra line."""
-    config = job.config
-    run_dir = job.run.run_dir
-    over = threading.Event()
-    with shown_job(config, job.run.logs, (0,)) as listener:
-        tail = RunTail(run_dir, listener)
-
-        def follow() -> None:
-            while not over.wait(0.5):
-                tail.deliver_if_changed()
-            tail.deliver()
-
-        (following := threading.Thread(target=follow, name="console", daemon=True)).start()
-        try:
-            yield notifier(listener)
-        finally:
-            over.set()
-            following.join(5.0)

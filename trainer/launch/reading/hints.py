@@ -26,6 +26,7 @@ from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, job_name
 from everstep.trainer.launch.gpu_count import count_accelerators
+from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading import flags as megatron_flags
 from everstep.trainer.launch.reading.first_save import (
     given_save,
@@ -34,7 +35,7 @@ from everstep.trainer.launch.reading.first_save import (
 )
 from everstep.trainer.launch.reading.flags import Flags, check_against_flags, without_hooks
 from everstep.trainer.launch.reading.hidden_runs import has_similar_run, named_save, pointed_save
-from everstep.trainer.launch.reading.job_code import final_code, open_script
+from everstep.trainer.launch.reading.job_code import final_code, open_script, unread_code
 from everstep.trainer.launch.reading.last_read import read_unless_known
 from everstep.trainer.launch.reading.source_search import (
     runs_megatron_lm_itself,
@@ -133,6 +134,22 @@ def hint_for_file(read: Read, config: RunConfig) -> Flags:
     guess = _as_guess(Flags(facts, [], (), (), start=start), failure)
     say("\n".join(guess.notes), err=True)
     return guess
+
+
+def code_for(config: RunConfig, run_dir: Path, role: Role) -> Code | None:
+    """Return the code that a process runs or knows of. Raises ValueError or OSError."""
+    if config.megatron.why_no_hooks:
+        # The command reads its files itself.
+        code_archive.release()
+        return None
+    kept = code_archive.current()
+    if role.nodes and kept and kept.lacks_values:
+        # Only the script knows where its secrets are. Without them, nothing is preloaded.
+        with suppress(InputRefused):
+            final_code((), (), megatron_flags.read_flags(config.script.called).imports)
+    # Importing the script may need a GPU's driver, which a controller's own host may lack.
+    may_read = role.nodes or role.is_launched
+    return job_code(config, run_dir) if may_read else unread_code(config)
 
 
 def job_code(config: RunConfig, run_dir: Path | None = None) -> Code | None:

@@ -6,14 +6,13 @@ import time
 from contextlib import AbstractContextManager, nullcontext, suppress
 from pathlib import Path
 
-from everstep.elastic.checkpoint.paths import is_in_bucket
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import STEPS, reserved
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY, TRAINS_NOTHING
 from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.reading.first_save import run_dir_for
-from everstep.trainer.script.plain_load import save_without_hooks
+from everstep.trainer.script.plain_load import known_save
 
 
 def default_run_dir(config: RunConfig) -> Path | None:
@@ -23,15 +22,6 @@ def default_run_dir(config: RunConfig) -> Path | None:
     release.
     """
     return run_dir_for(save) if (save := known_save(config)) else None
-
-
-def known_save(config: RunConfig) -> str:
-    """Return a job's --save as an absolute path or the URL of a bucket, or ""."""
-    save = (
-        save_without_hooks(config) if config.megatron.why_no_hooks else config.checkpoint.location
-    )
-    # Any other URL on the command line has been made absolute.
-    return save if is_in_bucket(save) or (Path(save).is_absolute() and ":/" not in save) else ""
 
 
 def run_dir_or_new(run_dir: Path | None, name: str) -> AbstractContextManager[Path]:

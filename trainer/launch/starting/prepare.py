@@ -32,6 +32,7 @@ from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.preflight import Start, missing
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading.faults import unsupported
+from everstep.trainer.launch.reading.hints import code_for
 from everstep.trainer.launch.reading.run_dirs import own_run_dir
 from everstep.trainer.launch.resuming.start import NotResumable, StartingPoint, Unreadable
 from everstep.trainer.launch.resuming.stored_run import find_start
@@ -60,8 +61,9 @@ def prepare(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: R
     code = None
     refusals: list[Exception] = []
     try:
-        run = run_spec(config, faults, run_dir, role)
-        code = run.code
+        code = code_for(config, run_dir, role)
+        # With this, a head start learns what the job is, so it comes before the slow checks.
+        run = run_spec(config, faults, run_dir, role, code)
     except (ValueError, OSError) as error:
         refusals.append(error)
     try:

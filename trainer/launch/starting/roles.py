@@ -100,7 +100,7 @@ def run_controller(
         run = with_launch_facts(run, os.environ)
         # A launcher shows the journal itself.
         silent = nullcontext(lambda _: None)
-        with silent if is_launched else shown_leader(config, own, pods, notify) as listener:
+        with silent if is_launched else shown_leader(run, own, pods, notify) as listener:
             return asyncio.run(
                 serve_controller(run, config.store, own, notify, listener, pods, lingers=lingers)
             )

@@ -17,15 +17,11 @@ from everstep.elastic.run_files.redaction import secrets_of_config, secrets_of_v
 from everstep.elastic.run_files.run_dir import resume_command
 from everstep.elastic.run_files.status import JobStatus
 from everstep.trainer.base.accelerators import absent_gpus, accelerator_of
-from everstep.trainer.config.errors import InputRefused
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.worker_settings import for_workers
 from everstep.trainer.launch import recorded_command
 from everstep.trainer.launch.gpu_count import count_accelerators
 from everstep.trainer.launch.process_role import Role
-from everstep.trainer.launch.reading import flags
-from everstep.trainer.launch.reading.hints import job_code
-from everstep.trainer.launch.reading.job_code import final_code, unread_code
 from everstep.trainer.launch.starting import first_server, head_start
 from everstep.trainer.launch.starting.command_digest import command_digest
 from everstep.trainer.model.job_shape import cluster_devices, job_shape
@@ -36,14 +32,16 @@ from everstep.trainer.worker import entry
 from everstep.trainer.worker.early_test import Order
 
 
-def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role) -> RunSpec:
-    """Return the job as if it were new. Raises ValueError or OSError if its code is unusable."""
-    code = _code(config, run_dir, role)
+def run_spec(
+    config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: Role, code: Code | None
+) -> RunSpec:
+    """Return the job as if it were new."""
     # torchrun sets this too. The fork server imports torch, so it must inherit the variable.
     if config.cluster.devices_per_node > 1:
         os.environ.setdefault("OMP_NUM_THREADS", "1")
     payload = for_workers(config, run_dir)
     checkpoint = payload.checkpoint
+    secrets = _secrets(config)
     main = entry.worker_main
     return RunSpec(
         job=config.job,
@@ -61,18 +59,20 @@ def run_spec(config: RunConfig, faults: tuple[Fault, ...], run_dir: Path, role: 
         metrics=config.metrics,
         kubernetes=config.kubernetes,
         code=code,
-        secrets=_secrets(config),
+        secrets=secrets,
         early_server=_early_server(config, role),
         save=checkpoint.location if checkpoint.is_on else "",
         obstacles=obstacles_of(config),
         absent_gpus=absent_gpus(config.cluster, count_accelerators()) if role.nodes else 0,
         command_digest=command_digest(config),
         is_moe=bool(config.megatron.expert_sizes),
-        notify=_notify_spec(config, run_dir, checkpoint.location),
+        notify=_notify_spec(config, run_dir, checkpoint.location, secrets),
     )
 
 
-def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec:
+def _notify_spec(
+    config: RunConfig, run_dir: Path, save: str, secrets: frozenset[str]
+) -> NotifySpec:
     # An update may give the job a command later.
     return NotifySpec(
         command=config.notify.command,
@@ -81,7 +81,7 @@ def _notify_spec(config: RunConfig, run_dir: Path, save: str) -> NotifySpec:
         run_dir=run_dir.absolute(),
         save=save,
         steps=None if config.megatron.why_no_hooks else config.train.steps,
-        secrets=_secrets(config),
+        secrets=secrets,
         render=_status_text,
         arguments=config.script.arguments,
         resume_command=resume_command(run_dir.absolute(), is_recorded=bool(recorded_command.given)),
@@ -93,21 +93,6 @@ def _status_text(status: JobStatus, attention: Attention, now: float) -> str:
     from everstep.trainer.views.status_text import status_text
 
     return status_text(status, attention, now)
-
-
-def _code(config: RunConfig, run_dir: Path, role: Role) -> Code | None:
-    if config.megatron.why_no_hooks:
-        # The command reads its files itself.
-        code_archive.release()
-        return None
-    kept = code_archive.current()
-    if role.nodes and kept and kept.lacks_values:
-        # Only the script knows where its secrets are. Without them, nothing is preloaded.
-        with suppress(InputRefused):
-            final_code((), (), flags.read_flags(config.script.called).imports)
-    # Importing the script may need a GPU's driver, which a controller's own host may lack.
-    may_read = role.nodes or role.is_launched
-    return job_code(config, run_dir) if may_read else unread_code(config)
 
 
 def _early_server(config: RunConfig, role: Role) -> EarlyServer | None:

@@ -27,7 +27,6 @@ from everstep.elastic.launch.run_spec import RunSpec
 from everstep.elastic.protocol.messages import TimeLimitNear
 from everstep.elastic.run_files.own_errors import ErrorLog
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.trainer.config.run import RunConfig
 
 LOOK_SECONDS = 5.0
 WITH_THE_OPTION = (
@@ -90,7 +89,12 @@ class SaveBeforeLimit:
 
 @contextmanager
 def following_step(
-    config: RunConfig, run: RunSpec, say: Callable[[str], None], *, nodes: int, is_first: bool
+    run: RunSpec,
+    poll_seconds: float | None,
+    say: Callable[[str], None],
+    *,
+    nodes: int,
+    is_first: bool,
 ) -> Iterator[None]:
     """Warn, and save before the time limit, in a `with` block on a node that has a controller."""
     is_over = threading.Event()
@@ -110,15 +114,15 @@ def following_step(
             limit,
             run.run_dir,
             run.checkpoint.grace_seconds,
-            exit_seconds(config.script.arguments),
-            config.slurm.sinfo_seconds if is_first else None,
+            exit_seconds(run.notify.arguments if run.notify else ()),
+            poll_seconds if is_first else None,
         )
         while not is_over.wait(LOOK_SECONDS):
             with errors.contained("Watching the time limit"):
                 if save.look():
                     say("The time limit is near, so the job asks for a checkpoint and trains on.")
 
-    if config.script.path and spans_job(os.environ, nodes):
+    if spans_job(os.environ, nodes):
         # This thread is never joined, because Slurm or the file system may hang.
         threading.Thread(target=follow, name="srun-step", daemon=True).start()
     try:

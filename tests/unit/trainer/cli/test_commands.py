@@ -101,7 +101,7 @@ def test_faults_for_a_job_on_an_etcd_of_others_are_refused(
 
 @pytest.mark.parametrize(
     ("command", "starts"),
-    [("run", "launch.starting.local._launch"), ("chaos", "operations.chaos.started")],
+    [("run", "launch.starting.local.launch"), ("chaos", "operations.chaos.started")],
 )
 def test_jobs_that_start_in_the_same_second_have_their_own_directories(
     command: str, starts: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

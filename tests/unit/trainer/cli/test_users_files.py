@@ -11,7 +11,6 @@ from everstep.trainer.cli.main import app
 from everstep.trainer.config.file import load
 from everstep.trainer.launch import preflight
 from everstep.trainer.launch.process_role import Existing, Role
-from everstep.trainer.launch.starting import run_spec
 from everstep.trainer.launch.starting.prepare import RunRefused, prepare
 from everstep.trainer.tools.selftest.demo.jobs import run_and_compare
 from everstep.trainer.tools.selftest.gpu_check.results import Results
@@ -71,7 +70,7 @@ def test_demo_refuses_a_users_folder_for_its_script(tmp_path):
 )
 def test_every_kind_of_start_refuses_a_users_config(tmp_path, monkeypatch, role):
     monkeypatch.setattr(preflight, "count_accelerators", lambda: 8)
-    monkeypatch.setattr(run_spec, "_code", lambda *_: None)
+    monkeypatch.setattr(f"{prepare.__module__}.code_for", lambda *_: None)
     (tmp_path / "config.yaml").write_text("model: mine\n")
     with pytest.raises(RunRefused, match=f"--run-dir {tmp_path}/run"):
         prepare(load(DEMO), (), tmp_path, role)

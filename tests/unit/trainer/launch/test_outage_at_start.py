@@ -16,7 +16,7 @@ from everstep.elastic.allocation.slurm_job import END_FILE, SlurmJob
 from everstep.elastic.launch import start_watch
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.store.job_clock import HostClocks
-from everstep.trainer.launch.allocation import node as allocation_node
+from everstep.trainer.launch.allocation import node_work
 from everstep.trainer.launch.allocation.end_file import end_of_outage, tell_batch_script
 from everstep.trainer.launch.preflight import overlay_warning
 from everstep.trainer.launch.reading.early_settings import read_with_code
@@ -118,8 +118,8 @@ def test_only_a_directory_outside_a_containers_volumes_gets_a_warning(monkeypatc
 @pytest.mark.parametrize(("path", "is_broken"), [("/shared/run/x", False), ("/scratch/x", True)])
 def test_requeue_avoids_a_node_only_if_its_own_disk_is_full(monkeypatch, path, is_broken):
     full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
-    monkeypatch.setattr(allocation_node, "shown_node", Mock(side_effect=full))
+    monkeypatch.setattr(node_work, "shown_node", Mock(side_effect=full))
     work = Mock(is_late=False, facts=Mock(reason=""), has_trained=lambda: False)
     work.membership.node_infos = [Mock(saved=5)]
-    allocation_node._serve(work, Mock(), 1, StartWatch([Path("/shared/run")], 1.0))
+    node_work.serve(work, Mock(), 1, StartWatch([Path("/shared/run")], 1.0))
     assert work.slurm_job.note_broken.called == is_broken

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 import yaml
 
+from everstep.trainer.cli import megatron
 from everstep.trainer.config.checkpoint_flags import ENDS_EARLY
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.reading import hints
@@ -89,9 +90,20 @@ def test_job_that_does_not_train_leaves_a_run_without_hooks_alone():
 def test_failed_read_finds_the_save_that_only_an_earlier_read_knew(tmp_path, monkeypatch):
     config = job(read_save=str(tmp_path / "far/from/any/search"))
     start(config, run_dir := default_run_dir(config))
-    monkeypatch.setattr(local, "_launch", Mock(return_value=Mock(relaunch=None)))
-    local.run_job(config, (), run_dir, follows_save=True)
+    monkeypatch.setattr(megatron, "run_and_exit", Mock())
+    launch = Mock(arguments=(), faults=None, run_dir=None, is_dry_run=False)
+    launch.job_despite_outage.return_value = Mock(config=config, notes=[], run_dir=run_dir)
+    megatron._run_here(launch)
     assert default_run_dir(config_of_flags(config.script.called, after_failed_read())) == run_dir
+
+
+def test_a_relaunch_moves_to_the_save_that_the_ranks_have_found(tmp_path, monkeypatch):
+    asks = Mock(outcome="interrupted", reason="The script has another --save.")
+    monkeypatch.setattr(local, "launch", Mock(side_effect=[asks, Mock(relaunch=None)]))
+    monkeypatch.setattr(local, "relaunched", lambda *_: job(read_save=str(tmp_path / "found")))
+    told = []
+    *_, run_dir = local.run_job(job(), (), Path("guessed/run"), follow_save=told.append)
+    assert (run_dir, told) == (tmp_path / "found/run", [str(tmp_path / "found")])
 
 
 def test_corrected_flags_get_another_guess(monkeypatch):

@@ -13,8 +13,8 @@ from everstep.trainer.config.megatron import MegatronConfig
 from everstep.trainer.config.script import ScriptConfig
 from everstep.trainer.launch.process_role import Role
 from everstep.trainer.launch.reading import flags
+from everstep.trainer.launch.reading.hints import code_for
 from everstep.trainer.launch.reading.job_code import final_code
-from everstep.trainer.launch.starting.run_spec import _code
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive, code_changes
 
@@ -43,7 +43,7 @@ def join(stored, read, monkeypatch):
     monkeypatch.setattr(flags, "read_flags", read)
     code_archive.hold(stored)
     config = SimpleNamespace(script=ScriptConfig(path="/a.py"), megatron=MegatronConfig())
-    return code_archive.read_archive(_code(config, Path("run"), Role(range(1))).archive)
+    return code_archive.read_archive(code_for(config, Path("run"), Role(range(1))).archive)
 
 
 def test_workers_get_all_values_and_the_run_directory_only_harmless_ones(tmp_path):
