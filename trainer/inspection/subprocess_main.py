@@ -42,7 +42,7 @@ def main(preload: Sequence[str]) -> None:
     os._exit(0)
 
 
-def reply(function: str, question: bytes, _doing: str = "") -> bytes:
+def reply(function: str, question: bytes) -> bytes:
     """Call the named function in a child process, and return the JSON pair [null, result].
 
     If the function fails, the pair is the error message and a boolean, which is true if the

@@ -106,7 +106,6 @@ class StartingPoint:
 
         That is the first step, the checkpoint, the skips and the last `everstep update`.
         """
-        assert shape.megatron is not None
         rules = replace(
             shape.megatron,
             first_step=self.iteration,

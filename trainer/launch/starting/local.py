@@ -17,10 +17,7 @@ from everstep.trainer.launch.exit_codes import outcome_line
 from everstep.trainer.launch.process_role import Existing
 from everstep.trainer.launch.reading.earlier_facts import settings_that_hold
 from everstep.trainer.launch.reading.first_save import run_dir_for
-from everstep.trainer.launch.reading.run_dirs import (
-    own_run_dir,
-    run_dir_or_new,
-)
+from everstep.trainer.launch.reading.run_dirs import own_run_dir, run_dir_or_new
 from everstep.trainer.launch.starting.prepare import RunRefused
 from everstep.trainer.launch.starting.this_host import launch
 from everstep.trainer.script.plain_load import found_save

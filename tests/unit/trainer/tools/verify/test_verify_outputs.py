@@ -133,6 +133,29 @@ def test_other_files_change_only_for_the_jobs_own_processes(tmp_path, program):
     assert problem_of(tmp_path, program) is None
 
 
+def test_the_probe_returns_to_a_module_that_is_imported_anew(tmp_path):
+    program = """
+del sys.modules["wandb"]
+import wandb as again
+assert again is not wandb and again.init(mode="online") == "disabled"
+"""
+    assert problem_of(tmp_path, program) is None
+
+
+def test_a_warm_up_reads_the_jobs_copies_and_changes_none(tmp_path):
+    program = """
+from everstep.trainer.features.warm_up.isolation import Isolation
+Path("real/index").write_text("1")
+isolation = Isolation("the script")
+Path("real/index").write_text("2")
+assert Path("real/index").read_text() == "1"
+isolation.end()
+print("3", end="", file=open("real/index", "a"), flush=True)
+assert Path("real/index").read_text() == "13"
+"""
+    assert problem_of(tmp_path, program) is None
+
+
 @pytest.mark.skipif(landlock.version() < 2, reason="The kernel has no Landlock.")
 def test_other_programs_may_write_only_to_temporary_files_and_caches(tmp_path, monkeypatch):
     (tmp_path / "average").write_text("precious")
