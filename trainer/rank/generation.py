@@ -99,7 +99,6 @@ class Generation(ABC):
         self._watch = watch
         self._interruption = watch.interruption
         self._world = World(assignment, self._interruption)
-        self._proofs = Proofs(assignment, link, self._interruption)
         self._resources = ExitStack()
 
     def activate(self) -> None:
@@ -131,7 +130,6 @@ class Generation(ABC):
 
     def receive(self, message: Received) -> None:
         """Handle a message from the node's agent. This runs in the connection's thread."""
-        self._proofs.receive(message)
         if isinstance(message, SettingsChanged):
             # A rank that is about to miss a deadline takes part in no vote.
             adopt(message.values, health=self._assignment.spec.health)
@@ -192,9 +190,7 @@ class _InFullReplica(Generation):
             hooks.attach(BatchRecorder(assignment, batch_plan(assignment)))
         self._votes = votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
-        steps = StepCoordinator(
-            assignment, link, watch, votes, guests, self._proofs, self._resources
-        )
+        steps = StepCoordinator(assignment, link, watch, votes, guests, self._resources)
         self._steps: StepCoordinator | None = steps
         """It is None from the script's second call of `pretrain` on."""
         self._later = LaterTraining(assignment, link, watch, self._end_first_call)
@@ -300,11 +296,16 @@ class _InGuest(Generation):
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
         reruns = GuestReruns(assignment, self._link, self._watch, votes, rendezvous)
+        self._proofs = Proofs(assignment, self._link, self._interruption)
         products = Products(self._proofs)
         self._resources.callback(products.close)
         self._guest = GuestRank(
             assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns, products
         )
+
+    def receive(self, message: Received) -> None:
+        super().receive(message)
+        self._proofs.receive(message)
 
     @contextmanager
     def running(self) -> Iterator[None]:

@@ -2,7 +2,7 @@
 
 A request reaches the ranks at different times, so each puts it on its ballot as an *order*, and all
 obey it when they count that vote, one step later. The `Facts` are the same on all ranks, and so is
-the decision. `rank.steps` gathers them and acts, and so do the ranks of the simulation.
+the decision. `rank.between_steps` gathers them and acts, and so do the ranks of the simulation.
 """
 
 from __future__ import annotations

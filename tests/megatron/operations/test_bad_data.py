@@ -53,6 +53,7 @@ def fill_host_memory():
 
 def kill_during_rollback():
     """A patch: rank 0 is killed as it loads the state, and then rank 1 between two skips."""
+    from everstep.trainer.rank.start import Start
     from everstep.trainer.rank.steps import StepCoordinator
 
     def kill_once(steps, rank):
@@ -61,7 +62,7 @@ def kill_during_rollback():
             mark.touch()
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def load(steps, state, plain=StepCoordinator._begin_loading):
+    def load(steps, state, plain=Start._begin_loading):
         kill_once(steps, 0)
         plain(steps, state)
 
@@ -70,7 +71,7 @@ def kill_during_rollback():
             kill_once(steps, 1)
         plain(steps, step)
 
-    StepCoordinator._begin_loading, StepCoordinator.step_skipped = load, skip
+    Start._begin_loading, StepCoordinator.step_skipped = load, skip
 
 
 @pytest.mark.chaos

@@ -92,8 +92,12 @@ def flip_at_save(is_during):
     def flipping(steps):
         import torch
 
-        if (steps._assignment.plan.generation, steps._assignment.rank, steps.done) == (1, 1, 3):
-            tensors = steps._state.optimizer.updated_tensors()
+        if (steps._assignment.plan.generation, steps._assignment.rank, steps._committer.done) == (
+            1,
+            1,
+            3,
+        ):
+            tensors = steps._committer.state.optimizer.updated_tensors()
             next(it for it in tensors if it.numel()).data.view(torch.int32)[0] ^= 1 << 25
 
     seen = []
@@ -166,7 +170,7 @@ def flip_in_every_step(watched):
 
     def step_begins(steps, step, plain=StepCoordinator.step_begins):
         plain(steps, step)
-        tensors = steps._state.optimizer.updated_tensors()
+        tensors = steps._committer.state.optimizer.updated_tensors()
         tensor = chance.choice([it for it in tensors if it.is_cuda and it.numel()])
         flipped[:] = tensor, chance.randrange(tensor.numel()), step % 32
         toggle()

@@ -21,7 +21,7 @@ def spoil_attention():
 
         def bmm(*args, plain=torch.bmm):
             output = plain(*args)
-            if steps.done >= 20 and torch.is_grad_enabled():
+            if steps._committer.done >= 20 and torch.is_grad_enabled():
                 output.data.view(torch.int16)[0, 0, 0] ^= 1
             return output
 

@@ -25,8 +25,8 @@ def ask_after_each_step(measured_from):
     def step_logged(steps, step, logged, plain=StepCoordinator.step_logged):
         plain(steps, step, logged)
         if step + 1 == measured_from:
-            steps._reruns.evidence.local._is_measured = lambda _: True
-        ranks = steps._reruns.evidence.local.of_ranks(step - 1)
+            steps._numerics._reruns.evidence.local._is_measured = lambda _: True
+        ranks = steps._numerics._reruns.evidence.local.of_ranks(step - 1)
         if steps._assignment.rank == 0 and step:
             results = [it.loss_sum / it.terms for it in ranks], [it.grad_norm for it in ranks]
             Path(f"results-{step - 1}").write_text(json.dumps(results))

@@ -194,7 +194,7 @@ def wait_after_five_steps():
 
     def beginning(steps, number):
         if number >= steps._assignment.plan.resume_step + 5:
-            until(lambda: steps._wants_pause or Path("go").exists())
+            until(lambda: steps._committer.wants_pause or Path("go").exists())
         begin(steps, number)
 
     StepCoordinator.step_begins = beginning

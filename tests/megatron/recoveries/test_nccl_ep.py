@@ -26,7 +26,7 @@ def stop_early():
     def beginning(steps, number, plain=StepCoordinator.step_begins):
         plain(steps, number)
         if (steps._assignment.plan.generation, steps._assignment.rank, number) == (1, 2, 3):
-            steps._interruption.stand_by()
+            steps._watch.interruption.stand_by()
 
     StepCoordinator.step_begins = beginning
 

@@ -157,13 +157,16 @@ def peak_in(event, after):
     """A patch: from step `after` on, the first such event needs all of rank 1's GPU."""
     import torch
 
+    from everstep.trainer.rank.committer import Committer
     from everstep.trainer.rank.steps import StepCoordinator
 
-    plain = getattr(StepCoordinator, event)
+    owner = StepCoordinator if hasattr(StepCoordinator, event) else Committer
+    plain = getattr(owner, event)
 
     def peaking(steps, *arguments, **options):
         result = plain(steps, *arguments, **options)
-        if steps._assignment.rank == 1 and steps.done + 1 >= after and not hasattr(steps, "peaked"):
+        done = getattr(steps, "_committer", steps).done
+        if steps._assignment.rank == 1 and done + 1 >= after and not hasattr(steps, "peaked"):
             steps.peaked = True
             start_costs.record("peak")
             fill_up(steps)
@@ -171,7 +174,7 @@ def peak_in(event, after):
             torch.cuda.empty_cache()
         return result
 
-    setattr(StepCoordinator, event, peaking)
+    setattr(owner, event, peaking)
 
 
 def check_peak_fits(run, event, **options):

@@ -93,10 +93,10 @@ def spoil(step):
         begin(steps, number)
         Soundness._vouch = vouch
         if (steps._assignment.plan.generation, number) == (1, step):
-            steps._snapshots.wait()
+            steps._committer.schedule.snapshots.wait()
             Soundness._vouch = telling if steps._assignment.rank else dying
             if steps._assignment.rank == 0:
-                next(steps._state.model[0].parameters()).data.mul_(3)
+                next(steps._committer.state.model[0].parameters()).data.mul_(3)
 
     def adding(shards, slot, number, *more):
         Path(f"{slot.generation}-{number}.shard").touch()
@@ -185,7 +185,7 @@ def silence_store(step):
 
     def ending(steps, number, is_last):
         if (steps._assignment.plan.generation, steps._assignment.rank, number) == (1, 0, step):
-            steps._vote.result()
+            steps._committer._vote.result()
             until(Path("counted").exists)
             os.kill(int(Path("store").read_text()), signal.SIGSTOP)
         exits = end(steps, number, is_last)
@@ -242,7 +242,7 @@ def wait_for_pause(step):
 
     def beginning(steps, number):
         if (steps._assignment.plan.generation, number) == (1, step):
-            until(lambda: steps._wants_pause)
+            until(lambda: steps._committer.wants_pause)
         begin(steps, number)
 
     StepCoordinator.step_begins = beginning

@@ -84,16 +84,16 @@ def test_the_next_phase_begins_with_the_first_sample_of_its_blend(tmp_path):
 
 def fail_after_the_last_save():
     """A patch: the first ranks fail once they have reported their checkpoint, but not their end."""
-    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.rank.committer import Committer
 
-    leave = StepCoordinator.leave
+    leave = Committer.leave
 
     def leave_and_fail(self, **options):
         leave(self, **options)
         if self._assignment.plan.generation == 1:
             raise RuntimeError("a failure while the script exits")
 
-    StepCoordinator.leave = leave_and_fail
+    Committer.leave = leave_and_fail
 
 
 @pytest.mark.parametrize("remedy", ["new blend", "removal"])

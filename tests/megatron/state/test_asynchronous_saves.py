@@ -76,7 +76,7 @@ def finish_saves_before(step):
 
         if number == step:
             async_utils.maybe_finalize_async_save(blocking=True)
-        steps._saver.wait_for_reports()
+        steps._committer.saver.wait_for_reports()
         plain(steps, number)
 
     StepCoordinator.step_begins = begin

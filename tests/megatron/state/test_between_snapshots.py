@@ -69,7 +69,7 @@ def count_buffers(*numbers):
     from everstep.trainer.rank.steps import StepCoordinator
 
     def begin(steps, number, plain=StepCoordinator.step_begins):
-        if number + 1 in numbers and (freed := steps._snapshots._freed):
+        if number + 1 in numbers and (freed := steps._committer.schedule.snapshots._freed):
             freed.result()
         if number in numbers:
             own = [*buffers_of(os.getpid()).values()]
@@ -143,9 +143,9 @@ def end_only_on_request(*numbers):
 
     def end(steps, step, is_last, plain=StepCoordinator.step_ends):
         if step in numbers:
-            until(lambda: steps._schedule._requests)
+            until(lambda: steps._committer.schedule._requests)
         exits = plain(steps, step, is_last)
-        if steps._schedule.newest == step and steps._assignment.rank == 0:
+        if steps._committer.schedule.newest == step and steps._assignment.rank == 0:
             with Path("taken").open("a") as file:
                 print(step, file=file)
         return exits

@@ -263,13 +263,13 @@ runpy.run_path("{FOCAL}", run_name="__main__")
 
 
 def save_and_exit_after_iteration_6():
-    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.rank.committer import Committer
     from everstep.trainer.votes.step_end import EXIT
 
-    def count_vote(self, plain=StepCoordinator._count_vote):
+    def count_vote(self, plain=Committer.count_vote):
         return plain(self) | {EXIT} if self.done == 5 else plain(self)
 
-    StepCoordinator._count_vote = count_vote
+    Committer.count_vote = count_vote
 
 
 @pytest.mark.chaos

@@ -102,7 +102,7 @@ def offload_in_the_first_step(snapshots):
     from everstep.trainer.rank.steps import StepCoordinator
 
     def updating(steps, plain=StepCoordinator.update_begins):
-        total = int(snapshots * steps._schedule._memory._slot_bytes)
+        total = int(snapshots * steps._committer.schedule._memory._slot_bytes)
         server = steps._assignment.megatron.servers[0]
         host_memory.room = lambda: total - sum(allocated(server))
         plain(steps)
@@ -135,10 +135,12 @@ def grow_a_loader():
     def updating(steps, plain=StepCoordinator.update_begins, room=host_memory.room):
         job = steps._assignment
         is_first = job.plan.generation == 1
-        host_memory.room = (lambda: -1) if is_first and steps.done >= 3 and not job.node else room
-        if is_first and steps.done in (3, 8):
+        host_memory.room = (
+            (lambda: -1) if is_first and steps._committer.done >= 3 and not job.node else room
+        )
+        if is_first and steps._committer.done in (3, 8):
             held = sum(allocated(job.megatron.servers[job.node]))
-            Path(f"held-{steps.done}-{job.node}").write_text(str(held))
+            Path(f"held-{steps._committer.done}-{job.node}").write_text(str(held))
         plain(steps)
 
     StepCoordinator.update_begins, snapshot_memory.LOOK_SECONDS = updating, 0
@@ -241,15 +243,15 @@ def test_a_job_frees_its_rollback_copies_before_it_gives_up_snapshots(tmp_path):
 
 def run_out_of_memory_at_pause():
     """A patch: the check that adds buffers finds no memory, just as the ranks agree to pause."""
-    from everstep.trainer.rank.steps import StepCoordinator
+    from everstep.trainer.rank.committer import Committer
     from everstep.trainer.votes.step_end import PAUSE
 
-    def count(steps, plain=StepCoordinator._count_vote):
-        if PAUSE in (agreed := plain(steps)):
-            steps._schedule.use_freed_memory = partial(steps._schedule._use_slots, 0)
+    def count(committer, plain=Committer.count_vote):
+        if PAUSE in (agreed := plain(committer)):
+            committer.schedule.use_freed_memory = partial(committer.schedule._use_slots, 0)
         return agreed
 
-    StepCoordinator._count_vote = count
+    Committer.count_vote = count
 
 
 @pytest.mark.chaos

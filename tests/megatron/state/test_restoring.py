@@ -58,7 +58,7 @@ def begin_steps_after_copies():
     from everstep.trainer.rank.steps import StepCoordinator
 
     def beginning(steps, step, plain=StepCoordinator.step_begins):
-        steps.commit_pending()
+        steps._committer.commit_pending()
         plain(steps, step)
 
     StepCoordinator.step_begins = beginning

@@ -41,8 +41,8 @@ def terminate_the_launcher(step, late_rank=None):
                 psutil.Process().parent().parent().terminate()
             until(lambda: steps._saves.request)
             if steps._assignment.rank == late_rank:
-                held.extend([*steps._schedule._requests, steps._saves.request])
-                steps._schedule._requests.clear()
+                held.extend([*steps._committer.schedule._requests, steps._saves.request])
+                steps._committer.schedule._requests.clear()
                 steps._saves.request = None
         plain(steps, number)
 

@@ -41,7 +41,7 @@ def complete_each_snapshot():
 
     def beginning(steps, number, begin=StepCoordinator.step_begins):
         begin(steps, number)
-        steps._snapshots.wait()
+        steps._committer.schedule.snapshots.wait()
 
     StepCoordinator.step_begins = beginning
 
@@ -65,7 +65,7 @@ def wait_for_growth(step):
         assignment = steps._assignment
         if number == step and assignment.world_size < assignment.config.parallel.devices:
             with received:
-                received.wait_for(lambda: steps._wants_pause, WAIT_SECONDS)
+                received.wait_for(lambda: steps._committer.wants_pause, WAIT_SECONDS)
         begin(steps, number)
 
     StepCoordinator.step_begins, StepCoordinator.receive = beginning, notifying
@@ -156,7 +156,7 @@ def wait_for_updates(step):
     def beginning(steps, number):
         plan = steps._assignment.megatron
         if number >= step and plan.command is None:
-            until(lambda: steps._wants_pause or Path("go").exists())
+            until(lambda: steps._committer.wants_pause or Path("go").exists())
         begin(steps, number)
 
     StepCoordinator.step_begins = beginning

@@ -89,7 +89,7 @@ def record_weights(folder):
         compute(guest, *args)
 
     def beginning(steps):
-        _before_finalizing(steps, steps._state.model)
+        _before_finalizing(steps, steps._committer.state.model)
         begin(steps)
 
     def _before_finalizing(rank, model):

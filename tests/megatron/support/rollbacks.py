@@ -33,7 +33,7 @@ def wait_for_request(step):
     def beginning(steps, number):
         if number >= step and steps._assignment.plan.generation == 1:
             Path("waiting").touch()
-            until(lambda: steps._wants_pause)
+            until(lambda: steps._committer.wants_pause)
         begin(steps, number)
 
     StepCoordinator.step_begins = beginning

@@ -26,7 +26,7 @@ def wait_for_scaling(folder):
         plan = self._assignment.plan
         if number == plan.resume_step + 4:
             (folder / "waits").touch()
-            until(lambda: self._wants_pause or (folder / "finish").exists())
+            until(lambda: self._committer.wants_pause or (folder / "finish").exists())
         begin(self, number)
 
     StepCoordinator.step_begins = beginning

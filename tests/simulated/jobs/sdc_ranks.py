@@ -29,18 +29,18 @@ from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.features.numerics import evidence, reruns
 from everstep.trainer.features.numerics.culprits import Culprits, Sender, Sign
-from everstep.trainer.features.numerics.gate import RerunGate
+from everstep.trainer.features.numerics.guard import NumericsGuard
 from everstep.trainer.features.numerics.judging.culprit import FirstWrong
 from everstep.trainer.features.numerics.judging.levels import INTERVAL
 from everstep.trainer.features.numerics.judging.loss_curve import LossCurve
 from everstep.trainer.features.numerics.judging.rank_result import RankResult
 from everstep.trainer.features.numerics.judging.trigger import HUGE_RISE
+from everstep.trainer.features.numerics.loss_watch import LossWatch
 from everstep.trainer.features.numerics.named_ranks import NamedRanks
 from everstep.trainer.features.numerics.proofs import Proofs
 from everstep.trainer.features.numerics.replay.step import Run
 from everstep.trainer.features.numerics.replays import Replays
 from everstep.trainer.features.numerics.rerun_hooks.machine import Checked, Finding
-from everstep.trainer.features.steps.step_reports import StepReports
 from everstep.trainer.hooks import hooks
 
 SETTLING_STEPS = 16
@@ -121,9 +121,9 @@ class Ranks:
         self._uncommitted = []
         self.votes = self
         self.step_began = 0.0
-        self._reports = _Reports(assignment, world)
+        self._losses = _Losses(assignment)
         self._reruns = reruns.Reruns(assignment, world, self, self, lambda _: [])
-        self._gate = RerunGate(assignment, self._reruns, self)
+        self._rerun = plan.pending_rerun
         self._replays = Replays(assignment, self, self, self, self._reruns, self.newest_reading)
 
     def _assignment(self, place, member):
@@ -154,12 +154,14 @@ class Ranks:
         else:
             self._run(step)
         is_due = (self.state.step - self.plan.resume_step) % self._job.snapshot_interval == 0
-        if is_due or self._gate.needs_snapshot(self.state.step - 1):
+        if is_due or self._needs_snapshot(self.state.step - 1):
             self._world.snapshot(self.state)
             while self._uncommitted:
                 done, reading = self._uncommitted.pop(0)
                 self._reruns.step_committed(done, reading)
                 self._world.oracle.commits(done.step)
+
+    _needs_snapshot = NumericsGuard.needs_snapshot
 
     def _noticed(self):
         """Return the GPUs whose errors have any effect."""
@@ -196,7 +198,7 @@ class Ranks:
             step_metrics=replace(STEP_METRICS, loss=self.run.loss, grad_norm=self.run.grad_norm),
             compute_seconds=self.step_seconds,
         )
-        self._reading = reading = self._reports.add_to(curve, done)
+        self._reading = reading = self._losses.add_to(curve, done)
         self._reruns.step_logged(step)
         if found := self._reruns.objection_to(reading):
             # The ranks learn a step's loss only during the next one.
@@ -348,12 +350,12 @@ class _Step:
         return True
 
 
-class _Reports(StepReports):
+class _Losses(LossWatch):
     def add_to(self, curve, done):
         """Update a curve as the last rank does, and return the step's reading."""
-        self._has_loss = True
+        self._has_curve = True
         self._curve = curve
-        self._judged(done, has_loss=True, is_skipped=False)
+        self.judged(done, has_loss=True, may_overflow=False)
         return self._unsent.pop(done.step)
 
 

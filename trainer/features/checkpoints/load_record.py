@@ -6,7 +6,7 @@ import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 from torch import nn
@@ -34,6 +34,18 @@ _LIBRARIES: Final = frozenset(
 """The packages from whose classes Megatron and Bridge build their models."""
 
 
+class Loaded(NamedTuple):
+    """What the ranks have loaded when training begins."""
+
+    iteration: int
+    reads_all_weights: bool = False
+    reads_all_optimizer_state: bool = False
+    """Whether a replica reads these in full."""
+    saved_in_setup: int | None = None
+    """The checkpoint that the script has saved before training, as upcycling does. It stays."""
+    own_classes: Sequence[str] = ()
+
+
 def own_classes(model: Sequence[nn.Module]) -> list[str]:
     """Return the names of the other classes that this rank's part of the model has or inherits."""
     kinds = {kind for chunk in model for it in chunk.modules() for kind in type(it).__mro__}
@@ -46,19 +58,13 @@ def is_by_flags(assignment: RankContext) -> bool:
     return assignment.plan.checkpoint is None and assignment.megatron.restore is None
 
 
-def record_load(
-    assignment: RankContext,
-    iteration: int,
-    in_full: tuple[bool, bool],
-    saved_in_setup: int | None = None,
-    classes: Sequence[str] = (),
-) -> None:
+def record_load(assignment: RankContext, loaded: Loaded) -> None:
     """Record the load, so that no later start carries out the same change. Raises OSError."""
     save = assignment.config.checkpoint.location
     before = read_last_load(save)
-    record = replace(_record_of(assignment, iteration, in_full), own_classes=[*classes])
-    if saved_in_setup and saved_in_setup > iteration:
-        record = replace(record, foreign=[*record.foreign, saved_in_setup])
+    record = _record_of(assignment, loaded)
+    if loaded.saved_in_setup and loaded.saved_in_setup > loaded.iteration:
+        record = replace(record, foreign=[*record.foreign, loaded.saved_in_setup])
     if before is not None:
         record = _following(before, record, assignment)
     try:
@@ -74,7 +80,7 @@ def record_load(
                 path_of(save, LAST_LOAD).unlink()
 
 
-def _record_of(assignment: RankContext, iteration: int, in_full: tuple[bool, bool]) -> LastLoad:
+def _record_of(assignment: RankContext, loaded: Loaded) -> LastLoad:
     config = assignment.config
     load = config.megatron.load
     save = config.checkpoint.location
@@ -89,7 +95,7 @@ def _record_of(assignment: RankContext, iteration: int, in_full: tuple[bool, boo
     return LastLoad(
         flags=flags,
         generation=assignment.plan.generation,
-        iteration=iteration,
+        iteration=loaded.iteration,
         tracked=tracked_iteration(save),
         is_ordered=is_by_flags(assignment) and bool(assignment.megatron.abandoned),
         non_persistent=load.own_non_persistent(save),
@@ -98,8 +104,9 @@ def _record_of(assignment: RankContext, iteration: int, in_full: tuple[bool, boo
         data=[] if just_resumes(flags) else training_data(given),
         # JSON cannot hold a path that is not UTF-8.
         run_dir=str(assignment.logs.parent.absolute()).encode(errors="replace").decode(),
-        reads_all_weights=in_full[0],
-        reads_all_optimizer_state=in_full[1],
+        reads_all_weights=loaded.reads_all_weights,
+        reads_all_optimizer_state=loaded.reads_all_optimizer_state,
+        own_classes=[*loaded.own_classes],
         foreign=iterations(save) if is_by_flags(assignment) and load.has_base_in(save) else [],
         written=[option_digests(given), option_digests(config.script.arguments)],
         contents=content_digests(given),

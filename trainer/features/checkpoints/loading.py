@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
@@ -33,7 +33,7 @@ from everstep.trainer.config.megatron import is_same_folder
 from everstep.trainer.features.checkpoints.checkpointing.bridge_loads import BridgeLoads
 from everstep.trainer.features.checkpoints.checkpointing.loads import Folders, MegatronLoads
 from everstep.trainer.features.checkpoints.load_errors import diagnosed
-from everstep.trainer.features.checkpoints.load_record import is_by_flags, record_load
+from everstep.trainer.features.checkpoints.load_record import Loaded, is_by_flags, record_load
 from everstep.trainer.features.checkpoints.save_files.repeated_saves import Seals
 from everstep.trainer.features.snapshots.training_state.state import TrainingState
 from everstep.trainer.features.steps.loop import CheckpointUnusable
@@ -155,23 +155,13 @@ def check_load(assignment: RankContext, iteration: int) -> None:
         raise RuntimeError(f"Megatron loaded iteration {iteration} instead of {plan.resume_step}.")
 
 
-def move_skipped(
-    assignment: RankContext,
-    iteration: int,
-    in_full: tuple[bool, bool] = (False, False),
-    *,
-    saved_in_setup: int | None = None,
-    classes: Sequence[str] = (),
-) -> None:
-    """Move the checkpoints after `iteration` aside, as training begins. Raises StorageUnreadable.
+def move_skipped(assignment: RankContext, loaded: Loaded) -> None:
+    """Move the checkpoints after the loaded one aside, and record the load and the skipped steps.
 
-    A job that can load nothing thus leaves them where they are. No rank can save a later iteration
-    before rank 0 is done with this. It also records the skipped iterations, and the load, in
-    which a replica reads its weights and its optimizer's state `in_full` or not, and whose model
-    has the script's own `classes`.
-
-    A checkpoint that the script has `saved_in_setup`, as upcycling does, stays where it is.
+    This comes as training begins, so a job that can load nothing leaves them where they are. No
+    rank can save a later iteration before rank 0 is done with this. Raises StorageUnreadable.
     """
+    iteration = loaded.iteration
     plan = assignment.plan
     config = assignment.config
     megatron_part = assignment.megatron
@@ -200,15 +190,13 @@ def move_skipped(
         _keep_base(assignment)
     skips = _skips_of_rollbacks(assignment)
     record = partial(roll_back, save, abandoned, skips, plan.generation)
-    moved = _in_save(assignment, record) + _move_newer(assignment, iteration, saved_in_setup)
+    moved = _in_save(assignment, record) + _move_newer(assignment, iteration, loaded.saved_in_setup)
     for folder in moved:
         say(
             f"WARNING: The job resumes after iteration {iteration}, so a newer checkpoint was "
             f"moved to {folder}. It stays there until you delete it."
         )
-    _in_save(
-        assignment, partial(record_load, assignment, iteration, in_full, saved_in_setup, classes)
-    )
+    _in_save(assignment, partial(record_load, assignment, loaded))
 
 
 def _keep_base(assignment: RankContext) -> None:

@@ -105,6 +105,12 @@ class SaveSchedule:
         if self._is_node_leaving or (isinstance(message, SaveRequested) and message.last):
             exit_signal.is_dealt_with.set()
 
+    def heed_exit_signal(self) -> None:
+        """Vote to save and exit from now on, if this rank has got Megatron's --exit-signal."""
+        if exit_signal.asks_to_exit():
+            generation = self._assignment.plan.generation
+            self.request = SaveRequested(generation, self._steps.done, "a signal", last=True)
+
     def ballot(self) -> list[str]:
         """Return this rank's order to save or exit, if it has a request that is still open."""
         request = self.request

@@ -79,7 +79,8 @@ class SnapshotSchedule:
         self._memory = SnapshotMemory(assignment, votes, watch.interruption)
         self._commits = Commits(self._memory.older_every, assignment.plan.resume_step)
         self._local = Commits(numbers=LOCAL_SLOTS)
-        self._snapshots: Snapshots | None = None
+        self.snapshots: Snapshots | None = None
+        """It is None until `start`."""
         self.newest = assignment.plan.resume_step - 1
         """The newest step that was loaded, or of which a snapshot was taken."""
         self.newest_copied = self.newest
@@ -110,6 +111,11 @@ class SnapshotSchedule:
         self.is_suspended = False
         """Whether snapshots are off for a reason that may pass."""
 
+    @property
+    def is_on(self) -> bool:
+        """Whether the ranks take snapshots at present."""
+        return self.snapshots is not None and self.snapshots.are_on
+
     # Doing without snapshots.
 
     def rule_out(self, why: str, *, reports: bool = True) -> None:
@@ -133,22 +139,22 @@ class SnapshotSchedule:
             return
         self._objection = why
         self._report_none(why)
-        if self._snapshots is not None:
-            self._snapshots.problem = why
+        if self.snapshots is not None:
+            self.snapshots.problem = why
 
     def suspend(self) -> None:
         """Take no snapshots until `resume`. All ranks must call this between the same two votes."""
-        if self._snapshots is not None and self._snapshots.are_on:
-            self._snapshots.are_on = False
+        if self.snapshots is not None and self.snapshots.are_on:
+            self.snapshots.are_on = False
             self.is_suspended = True
 
     def resume(self) -> None:
         """End a suspension, if there is one. All ranks must call this, with no vote pending."""
         if not self.is_suspended or self._why_none:
             return
-        assert self._snapshots is not None
+        assert self.snapshots is not None
         self.is_suspended = False
-        self._snapshots.start_anew(self._done())
+        self.snapshots.start_anew(self._done())
         self._local.abandon_under_way()
         before = self._commits
         self._commits = Commits(self._memory.older_every, self._done())
@@ -280,13 +286,13 @@ class SnapshotSchedule:
             self._lacks_memory_since = self._done()
             problem = self._memory.problem
             self.rule_out(problem or "another node lacks host memory", reports=bool(problem))
-            if self._snapshots is not None:
-                self._snapshots.are_on = False
+            if self.snapshots is not None:
+                self.snapshots.are_on = False
 
     # The start.
 
-    def start(self, state: OptimizerState, loggers: Loggers, resources: ExitStack) -> Snapshots:
-        """Return the rank's snapshots of `state`, which end with `resources`."""
+    def start(self, state: OptimizerState, loggers: Loggers, resources: ExitStack) -> None:
+        """Set up the rank's snapshots of `state`, which end with `resources`."""
         assignment = self._assignment
         # Without its checks, a job launches no kernel to compare weights.
         state.is_edited = not assignment.config.rerun.enabled
@@ -303,14 +309,13 @@ class SnapshotSchedule:
         )
         # A step's logs reach the disk before its snapshot is committed.
         around(memory, "finalize", loggers.once_written)
-        self._snapshots = Snapshots(state, memory, self._interruption, are_on=not self._why_none)
-        self._snapshots.problem = self._objection
+        self.snapshots = Snapshots(state, memory, self._interruption, are_on=not self._why_none)
+        self.snapshots.problem = self._objection
         self._replicas = ReplicaCheck(state, self._votes)
         resources.callback(memory.close)
-        resources.callback(self._snapshots.close)
+        resources.callback(self.snapshots.close)
         if assignment.megatron.restore is not None:
-            self._continue_from_loaded(self._snapshots, memory)
-        return self._snapshots
+            self._continue_from_loaded(self.snapshots, memory)
 
     def _continue_from_loaded(self, snapshots: Snapshots, memory: SnapshotWriter) -> None:
         """Get buffers ready beside the loaded snapshot, which stays until the first commit."""
@@ -334,7 +339,7 @@ class SnapshotSchedule:
     @property
     def is_spaced(self) -> bool:
         """Whether only some steps get a snapshot, so that the others are committed late."""
-        return self._snapshots is not None and self._snapshots.are_on and self._pace.interval > 1
+        return self.is_on and self._pace.interval > 1
 
     @property
     def is_spaced_by_choice(self) -> bool:
@@ -360,12 +365,12 @@ class SnapshotSchedule:
 
         Returns whether all ranks have agreed, in the `vote` after that step, to commit it at once.
         """
-        assert self._snapshots is not None
+        assert self.snapshots is not None
         if not self.has_begun:
             return False
         step = self._done()
         flags = vote.result().flags if self._pace.awaits_vote else frozenset()
-        if not self._snapshots.are_on:
+        if not self.snapshots.are_on:
             self.take()
             return commits_at_once(flags)
         has_snapshot = self._pace.decide(step, flags) and self.take()
@@ -375,23 +380,23 @@ class SnapshotSchedule:
 
     def take(self) -> bool:
         """Start a snapshot of the newest step, and return False if no buffer is free for it."""
-        assert self._snapshots is not None
+        assert self.snapshots is not None
         step = self._done()
-        if self._snapshots.are_on and self.newest < self.newest_copied == step:
+        if self.snapshots.are_on and self.newest < self.newest_copied == step:
             # Only an exit between two steps gets here. No recovery may mix the step's two copies.
-            self._do_without_local_copies(self._snapshots)
+            self._do_without_local_copies(self.snapshots)
         self.use_freed_memory()
-        most = self._pace.needed_slots if self._snapshots.are_on else SLOTS
-        has_slot = self._copy(self._snapshots, self._commits, most)
-        if has_slot and self._snapshots.are_on:
+        most = self._pace.needed_slots if self.snapshots.are_on else SLOTS
+        has_slot = self._copy(self.snapshots, self._commits, most)
+        if has_slot and self.snapshots.are_on:
             self.newest = step
         return has_slot
 
     def take_local_copy(self) -> None:
         """Start a local copy of the newest step if it gets one, once it will get no snapshot."""
-        assert self._snapshots is not None
-        if self._snapshots.are_on and self._pace.takes_local_copies and self.newest < self._done():
-            self._copy(self._snapshots, self._local, SLOTS)
+        assert self.snapshots is not None
+        if self.snapshots.are_on and self._pace.takes_local_copies and self.newest < self._done():
+            self._copy(self.snapshots, self._local, SLOTS)
 
     def _copy(self, snapshots: Snapshots, commits: Commits, most: int) -> bool:
         # This cannot wait for the next ballot, since a recovery also loads uncommitted snapshots.
@@ -412,15 +417,15 @@ class SnapshotSchedule:
 
         Any vote commits the newest complete snapshot. One that `ends_step` may also ask for one.
         """
-        assert self._snapshots is not None
+        assert self.snapshots is not None
         under_way = self._commits.begin_vote() + self._local.begin_vote()
-        flags = [str(step) for step in under_way if not self._snapshots.is_complete(step)]
+        flags = [str(step) for step in under_way if not self.snapshots.is_complete(step)]
         if ends_step:
             while self._requests:
                 self._pace.ask(is_urgent=self._requests.popleft().is_urgent)
             flags += self._pace.ballot(self._done(), self._assignment.spec.clock.now())
-            if self._measures_again and self._snapshots.are_on:
-                flags += self._measure_again(self._snapshots)
+            if self._measures_again and self.snapshots.are_on:
+                flags += self._measure_again(self.snapshots)
             flags += self._vote_to_give_back()
         if self._votes_on_cost and self._assignment.rank == 0:
             flags.append(f"{STEP_SECONDS}{self._pace.step_seconds}")
@@ -428,15 +433,15 @@ class SnapshotSchedule:
             # Two digits leave few different flags in the vote, however many ranks there are.
             flags.append(f"{COST}{cost:.2g}")
         self._votes_on_cost = False
-        if self._snapshots.are_on and self._snapshots.refusal:
-            flags += self._answer_refusal(self._snapshots)
-        if self._snapshots.are_on and self._snapshots.problem:
+        if self.snapshots.are_on and self.snapshots.refusal:
+            flags += self._answer_refusal(self.snapshots)
+        if self.snapshots.are_on and self.snapshots.problem:
             if self._lacks_memory:
-                self._refuse_update(self._snapshots.problem)
+                self._refuse_update(self.snapshots.problem)
                 self._lacks_memory_since = self._done()
-            self._report_none(self._snapshots.problem)
+            self._report_none(self.snapshots.problem)
             flags.append(NO_SNAPSHOTS)
-        if self._snapshots.are_on and self._commits.needs_memory:
+        if self.snapshots.are_on and self._commits.needs_memory:
             fits = self._memory.fits_older(len(self._local.buffers))
             if not (fits and self._commits.most_slots == SLOTS):
                 flags.append(NO_OLDER)
@@ -444,9 +449,9 @@ class SnapshotSchedule:
 
     def count(self, flags: Collection[str]) -> int | None:
         """Act on the result of a vote, and return the step that it commits, if any."""
-        assert self._snapshots is not None
+        assert self.snapshots is not None
         if NO_SNAPSHOTS in flags:
-            self._turn_off(self._snapshots)
+            self._turn_off(self.snapshots)
         elif fitting := _numbers_after(BUFFERS, flags):
             self._use_slots(int(min(fitting)))
             if self._assignment.megatron.restore is not None:
@@ -457,19 +462,19 @@ class SnapshotSchedule:
         committed = self._commits.count(incomplete, lacks_memory=NO_OLDER in flags)
         self._local.count(incomplete)
         self._pace.count(flags, self._done(), committed)
-        self._snapshots.follow_only(self._commits.under_way + self._local.under_way)
+        self.snapshots.follow_only(self._commits.under_way + self._local.under_way)
         if committed is not None:
-            self._snapshots.release(committed, self._commits.older)
+            self.snapshots.release(committed, self._commits.older)
         if GIVE_BACK in flags:
-            self._give_back(self._snapshots)
-        if self._snapshots.are_on:
+            self._give_back(self.snapshots)
+        if self.snapshots.are_on:
             if self._pace.wants_local_copies and self._pace.local_copies_fit is None:
                 self._pace.local_copies_fit = self._memory.agree_on_local_copies()
             if NO_THIRD in flags:
-                self._do_without_third(self._snapshots)
+                self._do_without_third(self.snapshots)
             elif self._commits.has_idle_third(self._pace.needed_slots):
                 local = LOCAL_SLOTS if self._pace.takes_local_copies else self._local.buffers
-                self._snapshots.keep_slots((*self._commits.give_up_third(), *local))
+                self.snapshots.keep_slots((*self._commits.give_up_third(), *local))
             if self._assignment.rank == 0:
                 self._report_pace()
         return committed

@@ -1,8 +1,8 @@
 """Reports committed steps to the controller, and the progress between two commits.
 
 Only the last rank is certain to have the loss, and only on its GPU. That rank copies a step's
-metrics to the host during the next step, compares them with the loss curve so far, and sends both
-to the other ranks in their next vote (`votes`).
+metrics to the host during the next step, has the `LossWatch` judge them, and sends them to the
+other ranks in their next vote (`votes`).
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cached_property, partial
 from typing import Any
 
-import msgspec
 import torch
 from msgspec.structs import replace
 from torch import Tensor
@@ -30,9 +29,8 @@ from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import (
     peak_flops,
     peak_memory,
 )
-from everstep.trainer.features.numerics import loss_history
-from everstep.trainer.features.numerics.judging.loss_curve import LossCurve, Point, Reading
-from everstep.trainer.features.numerics.readings import METRICS
+from everstep.trainer.features.numerics.judging.loss_curve import Reading
+from everstep.trainer.features.numerics.loss_watch import LossWatch, Results
 from everstep.trainer.features.steps.loop import Logged
 from everstep.trainer.hooks import library
 
@@ -47,17 +45,13 @@ class StepReports:
     time for which saves have blocked it since.
     """
 
-    def __init__(self, assignment: RankContext, link: AgentLink) -> None:
+    def __init__(self, assignment: RankContext, link: AgentLink, losses: LossWatch) -> None:
         self._assignment = assignment
         self._link = link
         self._waiting: dict[int, Future[StepDone]] = {}
-        self._received: dict[int, tuple[StepMetrics, Reading]] = {}
+        self._received: Results = {}
         self._has_loss = assignment.rank == assignment.world_size - 1
-        self._curve = self._new_curve()
-        self._unsent: dict[int, Reading] = {}
-        self.newest: Reading | None = None
-        """The latest reading that a vote has brought. `spike_since` is of the same step."""
-        self.spike_since: int | None = None
+        self._losses = losses
         self._announced = -1
         self.peak_memory = 0
         self._committed_at: float | None = None
@@ -88,25 +82,9 @@ class StepReports:
     def _gpu_type(self) -> str:
         return torch.cuda.get_device_name(self._device)
 
-    def _new_curve(self) -> LossCurve:
-        config = self._assignment.config
-        rolls_back = config.rerun.on_correct_result == "rollback"
-        return LossCurve(config.spike.model_copy(), rolls_back=rolls_back)
-
     def follow_settings(self) -> None:
         """Judge the steps from now on by the settings that an update has changed."""
-        curve = self._new_curve()
-
-        def switch() -> None:
-            for point in self._curve.points:
-                curve.add(*point)
-            self._curve = curve
-
-        self._thread.submit(switch).result()
-
-    def saved_curve(self) -> dict[str, str]:
-        """Return what a snapshot's values must hold for `take_over`."""
-        return loss_history.encode(self._curve) if self._has_loss else {}
+        self._thread.submit(self._losses.follow_settings).result()
 
     def take_over(self, unreported: tuple[StepDone, ...], values: dict[str, Any]) -> None:
         """Continue the previous ranks' loss curve, and queue the reports that they had not sent.
@@ -115,16 +93,17 @@ class StepReports:
         """
         assignment = self._assignment
         now = self._assignment.spec.clock.now()
-        if self._has_loss:
-            before = unreported[0].step if unreported else assignment.plan.resume_step
-            loss_history.restore(self._curve, assignment, values, before)
+        before = unreported[0].step if unreported else assignment.plan.resume_step
+        self._losses.restore(values, before)
+        # Earlier ranks have accepted these steps.
+        judge = partial(self._losses.judged, has_loss=True, may_overflow=True)
         for done in unreported:
             own = replace(done, member=assignment.spec.member, own_seconds=0.0, memory=None)
             if assignment.megatron.folder:
                 # The step may be from an earlier start, whose plans the controller does not know.
                 own = replace(own, generation=assignment.plan.generation, started_at=now, at=now)
                 own = replace(own, peak_memory_bytes=None)
-            self._waiting[done.step] = self._thread.submit(self._judged_again, own)
+            self._waiting[done.step] = self._thread.submit(judge, own)
 
     def add_evaluation(self, losses: dict[str, Tensor], seconds: float) -> None:
         """Record an evaluation's loss and duration, to be reported with the next step."""
@@ -179,31 +158,11 @@ class StepReports:
         def completed() -> StepDone:
             metrics = metrics_with(copies.result()) if copies else done.step_metrics
             whole = replace(done, step_metrics=metrics, own_seconds=own_seconds())
-            return self._judged(whole, has_loss=has_loss, is_skipped=logged.is_skipped)
+            # Megatron skips the update after an overflow in float16, as part of normal training.
+            return self._losses.judged(whole, has_loss=has_loss, may_overflow=logged.is_skipped)
 
         self._waiting[step] = self._thread.submit(completed)
         return done
-
-    def _judged(self, done: StepDone, *, has_loss: bool, is_skipped: bool) -> StepDone:
-        """Add a step to the loss curve, and note in its report whether a spike lasts."""
-        if not self._has_loss:
-            return done
-        metrics = done.step_metrics
-        curve = self._curve
-        point = Point(done.step, metrics.loss if has_loss else 0.0, metrics.grad_norm)
-        # Megatron skips the update after an overflow in float16, which is part of normal training.
-        is_sound = is_skipped or math.isfinite(point.loss + point.grad_norm)
-        self._unsent[done.step] = curve.add(*point) if is_sound else curve.not_finite(point)
-        return replace(done, step_metrics=replace(metrics, spike_since=curve.spike_since))
-
-    def _judged_again(self, done: StepDone) -> StepDone:
-        """Add a step to the loss curve that earlier ranks have accepted."""
-        if not self._has_loss:
-            return done
-        metrics = done.step_metrics
-        curve = self._curve
-        self._unsent[done.step] = curve.add(done.step, metrics.loss, metrics.grad_norm)
-        return replace(done, step_metrics=replace(metrics, spike_since=curve.spike_since))
 
     def result_of(self, step: int) -> StepResult:
         """Wait for the loss and gradient norm of an unreported step, which the last rank has."""
@@ -211,19 +170,13 @@ class StepReports:
 
     def unsent_metrics(self) -> Callable[[], bytes]:
         """Return a function that serializes the step metrics not yet sent to the other ranks."""
-        fresh = {step: done for step, done in self._waiting.items() if step > self._announced}
+        fresh = [done for step, done in self._waiting.items() if step > self._announced]
         self._announced = max(self._waiting, default=self._announced)
-        return lambda: msgspec.msgpack.encode(
-            {step: (it.result().step_metrics, self._unsent.pop(step)) for step, it in fresh.items()}
-        )
+        return lambda: self._losses.encode(it.result() for it in fresh)
 
     def receive(self, encoded: bytes) -> None:
         """Store the step metrics, such as the loss, that the last rank sent to all other ranks."""
-        for step, (metrics, reading) in METRICS.decode(encoded).items():
-            if self.newest is None or step > self.newest.point.step:
-                self._received[step] = metrics, reading
-                self.newest = reading
-                self.spike_since = metrics.spike_since
+        self._received |= self._losses.receive(encoded)
 
     def wait_for_gpu(self) -> None:
         """Wait until the background thread has stopped using the GPU."""

@@ -17,6 +17,7 @@ from everstep.elastic.run_files.journal import Recorder
 from everstep.elastic.snapshots.files import shard_name, shards_on_disk
 from everstep.trainer.config.file import load
 from everstep.trainer.config.script import Script
+from everstep.trainer.features.checkpoints.load_record import Loaded
 from everstep.trainer.features.checkpoints.loading import move_skipped
 from everstep.trainer.launch import gpu_count, preflight
 from everstep.trainer.launch.process_role import Existing, Role
@@ -85,7 +86,7 @@ class Job:
         rank = SimpleNamespace(rank=0, plan=plan, megatron=plan.megatron, config=config)
         rank.logs = self.run_dir / "logs"
         rank.spec = SimpleNamespace(payload=config.model_dump_json())
-        move_skipped(rank, plan.resume_step)
+        move_skipped(rank, Loaded(plan.resume_step))
         self.saves(stage, *iterations)
         return stage
 

@@ -222,5 +222,5 @@ def test_the_ranks_find_the_release_weights_after_an_interrupted_rollback(run, h
     with patch.object(loading.hooks, "attach"):
         loading.prepare_load(rank, Mock(), Mock())
     assert latest_iteration(run.save) == (0 if has_release else 30)
-    loading.move_skipped(rank, 0)
+    loading.move_skipped(rank, loading.Loaded(0))
     assert iterations(run.save / SKIPPED) == [10, 20, 30]

@@ -14,7 +14,7 @@ from everstep.trainer.base import sigterm
 from everstep.trainer.base.exit_signal import exit_signal
 from everstep.trainer.features.checkpoints.save_schedule import NO_STATE, SaveSchedule
 from everstep.trainer.hooks import arguments
-from everstep.trainer.rank.steps import StepCoordinator
+from everstep.trainer.rank.committer import Committer
 from everstep.trainer.votes.step_end import SAVE
 
 REQUESTS = {
@@ -46,16 +46,22 @@ def rank(*votes_of_others):
     def cast(_name, flags):
         return Namespace(result=lambda: Namespace(flags={*flags, *votes_of_others}))
 
-    steps = object.__new__(StepCoordinator)
-    for name in "_files", "_saver", "_loop", "_gate", "_schedule", "_assignment":
+    steps = object.__new__(Committer)
+    for name in "audit", "saver", "loop", "numerics", "schedule", "_assignment":
         setattr(steps, name, MagicMock())
     steps._assignment.save_request = None
     steps.done = 6
-    steps._state, steps._has_updated = Namespace(awaits_first_update=False), False
+    steps.state, steps.has_updated = Namespace(awaits_first_update=False), False
     steps.votes = Namespace(cast=cast)
-    steps._files.allows_extra_save.return_value = False
-    steps._saves = SaveSchedule(
-        steps._assignment, MagicMock(), steps._loop, steps._saver, steps._files, MagicMock(), steps
+    steps.audit.files.allows_extra_save.return_value = False
+    steps.saves = SaveSchedule(
+        steps._assignment,
+        MagicMock(),
+        steps.loop,
+        steps.saver,
+        steps.audit.files,
+        MagicMock(),
+        steps,
     )
     return steps
 
@@ -67,69 +73,69 @@ def test_the_ranks_save_whenever_megatrons_handler_would(name, has_handler):
     arguments.switch_off(Namespace(exit_signal_handler=has_handler))
     steps = rank()
     steps.receive(request)
-    steps._saves._save_extra()
-    assert steps._loop.save.called == (is_stop and has_handler)
-    assert steps._files.warn_of_missing_files.called == steps._loop.save.called
-    assert not steps._saver.take_back.called
+    steps.saves._save_extra()
+    assert steps.loop.save.called == (is_stop and has_handler)
+    assert steps.audit.files.warn_of_missing_files.called == steps.loop.save.called
+    assert not steps.saver.take_back.called
 
 
 def test_no_save_on_demand_is_written_without_the_scripts_files():
     steps = rank()
-    steps._assignment.plan.generation, steps._saver.newest = 1, 3
+    steps._assignment.plan.generation, steps.saver.newest = 1, 3
     steps.receive(SaveRequested(1, 5, "", is_on_demand=True))
-    steps._saves._save_extra()
-    assert not steps._loop.save.called
+    steps.saves._save_extra()
+    assert not steps.loop.save.called
 
 
 @pytest.mark.parametrize("is_on_demand", [False, True])
 def test_only_an_order_on_demand_repeats_a_save_that_was_lost_before_it_came(is_on_demand):
     steps = rank()
-    steps._assignment.plan.generation, steps._saver.newest = 1, 6
+    steps._assignment.plan.generation, steps.saver.newest = 1, 6
     steps.vouch_for_save, steps.has_loop_ended = MagicMock(), False
-    steps._saver.is_redirected.return_value = False
+    steps.saver.is_redirected.return_value = False
     steps.receive(SaveRequested(1, 5, "", is_on_demand=is_on_demand))
-    steps._saver.is_newest_lost = False
-    assert steps._saves.ballot() == []
-    steps._saver.is_newest_lost = True
-    assert steps._saves.ballot() == [SAVE] * is_on_demand
-    with steps._saves.saving(7):
+    steps.saver.is_newest_lost = False
+    assert steps.saves.ballot() == []
+    steps.saver.is_newest_lost = True
+    assert steps.saves.ballot() == [SAVE] * is_on_demand
+    with steps.saves.saving(7):
         pass
-    assert steps._saves.ballot() == []
+    assert steps.saves.ballot() == []
 
 
 @pytest.mark.parametrize("others", [(), (NO_STATE,)])
 def test_no_rank_saves_while_any_optimizer_lacks_its_state(others):
     steps = rank(*others)
-    steps._files.allows_extra_save.return_value = True
-    steps._state.awaits_first_update = not others
-    steps._saves._save_extra()
-    assert not steps._loop.save.called
+    steps.audit.files.allows_extra_save.return_value = True
+    steps.state.awaits_first_update = not others
+    steps.saves._save_extra()
+    assert not steps.loop.save.called
 
 
 def test_an_optimizer_that_stays_without_state_after_an_update_prevents_no_save():
     steps = rank()
-    steps._files.allows_extra_save.return_value = True
-    steps._state.awaits_first_update = steps._has_updated = True
-    steps._saves._save_extra()
-    assert steps._loop.save.called
+    steps.audit.files.allows_extra_save.return_value = True
+    steps.state.awaits_first_update = steps.has_updated = True
+    steps.saves._save_extra()
+    assert steps.loop.save.called
 
 
 def test_the_early_save_waits_for_the_first_update():
     steps = rank()
-    steps._files.allows_extra_save.return_value = True
-    steps._state.awaits_first_update = True
-    steps._saves.save_early_if_wanted(0)
-    assert steps._saves.postpones_early_save and not steps._loop.save.called
-    steps._state.awaits_first_update = steps._files.wants_early_save = False
-    steps._saves.save_early_if_wanted(1)
-    steps._saves.save_early_if_wanted(2)
-    assert steps._loop.save.call_count == 1
+    steps.audit.files.allows_extra_save.return_value = True
+    steps.state.awaits_first_update = True
+    steps.saves.save_early_if_wanted(0)
+    assert steps.saves.postpones_early_save and not steps.loop.save.called
+    steps.state.awaits_first_update = steps.audit.files.wants_early_save = False
+    steps.saves.save_early_if_wanted(1)
+    steps.saves.save_early_if_wanted(2)
+    assert steps.loop.save.call_count == 1
 
 
 def test_a_rank_saves_if_only_another_has_heard_of_the_stop():
     steps = rank(SAVE)
-    steps._saves._save_extra()
-    assert steps._loop.save.called
+    steps.saves._save_extra()
+    assert steps.loop.save.called
 
 
 @pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGINT, "SIGTERM", signal.SIGHUP])
@@ -146,8 +152,8 @@ def test_a_rank_stops_the_job_on_its_exit_signal_and_no_other(chosen):
         assert not exit_signal.asks_to_exit()
         signal.raise_signal(chosen)
     steps = rank()
-    steps._heed_exit_signal()
-    assert steps._saves._must_save() == bool(chosen)
+    steps.saves.heed_exit_signal()
+    assert steps.saves._must_save() == bool(chosen)
 
 
 @pytest.mark.parametrize("name", ["a needed node leaves", "this node leaves", "a halt"])

@@ -50,7 +50,8 @@ class Rank:
         self.schedule = snapshot_schedule.SnapshotSchedule(
             assignment, self.link, watch, Mock(), lambda: self.step, Mock(), Mock()
         )
-        self.snapshots = self.schedule.start(Mock(), Mock(), resources)
+        self.schedule.start(Mock(), Mock(), resources)
+        self.snapshots = self.schedule.snapshots
 
     def train(self, steps):
         flags = []
