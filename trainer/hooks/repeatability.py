@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, IterableDataset
 
-from everstep.trainer.hooks import hooks, library
+from everstep.trainer.hooks import hooks, library, rng_tracker
 from everstep.trainer.hooks.wrapping import Call, wrap
 
 RANDOM_SETTINGS: Final = (
@@ -71,15 +71,13 @@ def _random_setting(model: Sequence[nn.Module]) -> str:
 
 def advance_generators(*, on_gpu: bool) -> None:
     """Draw one number from each random generator, so that equal generators stay equal."""
-    from megatron.core.tensor_parallel import get_cuda_rng_tracker
-
     random.random()
     np.random.random()
     torch.rand(1, device="cpu")
     if not on_gpu:
         return
     torch.rand(1, device="cuda")
-    tracker = get_cuda_rng_tracker()
+    tracker = rng_tracker.tracker()
     for name in tracker.get_states():
         with tracker.fork(name):
             torch.rand(1, device="cuda")

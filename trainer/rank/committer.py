@@ -238,7 +238,7 @@ class Committer:
     def awaits_first_update(self) -> bool:
         """Whether this rank's optimizer has yet to create its state."""
         # An optimizer may stay without state, as on a rank whose shards are empty.
-        return not self.has_updated and self.state.awaits_first_update
+        return not self.has_updated and self.state.optimizer.awaits_first_update
 
     def vouch_for_save(self, step: int) -> None:
         """Wait until all ranks have vouched for the state (`soundness`) and seen its loss."""

@@ -2,8 +2,8 @@
 
 The worker carries out the decisions of `elastic.worker.restarts`. It never initializes CUDA, and
 has a thread only while it reads a dead rank's files, so it can fork. It keeps a *standby* process
-ready, which becomes the next rank unless the last one has stayed. Other children serve a TCPStore
-(`worlds`), read a checkpoint ahead, check an update of the job's command, and test the network.
+ready, which becomes the next rank unless the last one has stayed. Other children serve the plan
+(`plan_helpers`), check an update of the job's command, and test the network.
 
 While a rank runs, the worker relays all messages between the rank and the agent. That includes
 heartbeats, so a hung rank makes its worker look hung. If a rank dies, its worker fails with the
@@ -82,10 +82,8 @@ from everstep.trainer.base.children import WAIT_SECONDS, Child, end_orphans, exi
 from everstep.trainer.burn_in.admission import in_training
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.updated import operated, updated
-from everstep.trainer.features.checkpoints.read_ahead import read_ahead, reads_for_node
 from everstep.trainer.features.warm_up import payoff
 from everstep.trainer.rank.rank import PRELOAD_UNFIT
-from everstep.trainer.rank.worlds import host_store, hosts_store
 from everstep.trainer.script import code_archive
 from everstep.trainer.worker import early_test
 from everstep.trainer.worker.command import GRACE_SECONDS, run_command
@@ -99,6 +97,7 @@ from everstep.trainer.worker.context_policy import ContextPolicy
 from everstep.trainer.worker.gpu_check import CheckedGpu, check_gpu
 from everstep.trainer.worker.kernel_keeper import KernelKeeper
 from everstep.trainer.worker.pair_tester import PairTester
+from everstep.trainer.worker.plan_helpers import PlanHelpers
 from everstep.trainer.worker.stand_in import StandIn
 from everstep.trainer.worker.standby import Standby
 from everstep.trainer.worker.standby_keeper import StandbyKeeper
@@ -145,12 +144,7 @@ class Supervisor:
         self._lasting_faults: tuple[Fault, ...] = ()
         self._save_request: SaveRequested | None = None
         self._rank: Child | None = None
-        self._store: Child | None = None
-        self._next_store: Child | None = None
-        """The store's successor, which is forked while the ranks leave their step."""
-        self._reader: Child | None = None
-        self._served = 0
-        """The generation for which the store and the reader were started."""
+        self._helpers = PlanHelpers(lambda: self._connections, self._discard)
         self._checker: UpdateChecker | None = None
         self._tester: PairTester | None = None
         self._kernels = KernelKeeper(spec.error_file.parent, lambda: self._connections)
@@ -327,7 +321,7 @@ class Supervisor:
                 self._is_rank_beating = True
                 self._stand_in.heard(last.heartbeat, time.monotonic())
             if isinstance(last, PhaseDone) and last.phase is not RecoveryPhase.REBUILD:
-                self._end_reader()
+                self._helpers.end_reader()
             if steps := [message.step for message in messages if isinstance(message, StepDone)]:
                 self._step = steps[-1] + 1
                 # Sooner, its imports would compete with the start. The node may lack the memory.
@@ -416,8 +410,8 @@ class Supervisor:
                         dump_stacks(self._rank.pid, "a command that is silent")
                     self._pause = msgspec.msgpack.encode(order)
                     self._tell_rank(self._pause)
-                    if order.in_place and self._store and not self._next_store:
-                        self._next_store = Child(host_store, self._connections)
+                    if order.in_place:
+                        self._helpers.prepare_next_store()
                 case restarts.RestAsSpare():
                     self._tell_rank(msgspec.msgpack.encode(Assigned(None)))
                 case restarts.KillRank(may_hang):
@@ -428,8 +422,7 @@ class Supervisor:
             # If the heartbeats still showed the rank as starting, the agent would report a hang.
             self._show(Activity.AWAITING_PLAN, 0)
         if not self._restarts.needs_store:
-            self._end_store()
-            self._end_reader()
+            self._helpers.end()
         if reports:
             self._send(*reports)
 
@@ -447,30 +440,13 @@ class Supervisor:
         self._assignment = self._context_of(start)
         self._pause = None
         self._assign()
-        self._serve_plan(self._assignment)
+        self._helpers.start(self._assignment)
 
     def _context_of(self, start: restarts.StartRank) -> RankContext:
         config = updated(self._config, start.plan.megatron.command)
         config = operated(config, start.plan.megatron.operating.values)
         why_cold = self._restarts.why_cold
         return RankContext(self._spec, config, start.plan, start.place, why_cold=why_cold)
-
-    def _serve_plan(self, assignment: RankContext) -> None:
-        """Start the children that other ranks need too, and which so must not await a warm-up."""
-        if self._served == assignment.plan.generation:
-            return
-        self._served = assignment.plan.generation
-        self._host_store(assignment)
-        self._end_reader()
-        if reads_for_node(assignment):
-            # The job can do without it, also if the node is too short of memory to fork.
-            with suppress(OSError):
-                self._reader = Child(lambda _: read_ahead(assignment), self._connections)
-
-    def _end_reader(self) -> None:
-        if self._reader is not None:
-            self._discard(self._reader)
-            self._reader = None
 
     def _assign(self) -> None:
         """Give the assignment to the resting process, or else to the standby."""
@@ -505,7 +481,7 @@ class Supervisor:
         self._wake_standby(pickle.dumps((Gpu(self._gpu), order)))
         if then is not None:
             self._assignment = self._context_of(then)
-            self._serve_plan(self._assignment)
+            self._helpers.start(self._assignment)
         # The warm-up may fail, or a plan may need this GPU before it is over.
         self._standby.ensure()
 
@@ -525,24 +501,6 @@ class Supervisor:
         standby = Standby(config.job, self._spec, code, files, wrapper, self._may_preload)
         return Child(standby.run, self._connections)
 
-    def _host_store(self, assignment: RankContext) -> None:
-        """Replace the TCPStore. All ranks wait for the new one, so it comes first."""
-        store = None
-        if hosts_store(assignment):
-            store = self._next_store or Child(host_store, self._connections)
-            self._next_store = None
-            # `_check_store` notices if the process has died.
-            with suppress(OSError):
-                store.connection.send(assignment)
-        self._end_store()
-        self._store = store
-
-    def _end_store(self) -> None:
-        for store in filter(None, (self._store, self._next_store)):
-            store.kill()
-            store.join()
-        self._store = self._next_store = None
-
     def _free_blocked_rank(self, now: float) -> None:
         """End the collectives of a rank that is to leave its step, and cannot (`revocation`)."""
         is_leaving = self._restarts.stage is restarts.Stage.LEAVING
@@ -551,10 +509,7 @@ class Supervisor:
             trip(self._rank.pid)
 
     def _check_store(self) -> None:
-        """Report the end of the TCPStore, for which starting ranks would wait forever."""
-        if self._store is not None and self._store.has_ended:
-            why = f"its TCPStore: {describe_exit(self._store.join())}"
-            self._store = None
+        if why := self._helpers.why_store_is_lost():
             self._send(ConnectionLost(self._assignment.plan.generation, self._spec.member, why))
 
     def _watch_command(self, now: float) -> None:
@@ -594,8 +549,7 @@ class Supervisor:
 
     @property
     def _children(self) -> list[Child]:
-        helpers = self._store, self._next_store, self._reader, self._kernels.child
-        children = self._rank, self._standby.child, *helpers
+        children = self._rank, self._standby.child, *self._helpers.children, self._kernels.child
         checks = self._checker, self._tester
         return [*filter(None, children), *self._dying, *(check.child for check in checks if check)]
 

@@ -32,7 +32,7 @@ def record_reads():
 
     from everstep.elastic.snapshots.client import SnapshotReader
     from everstep.trainer.features.checkpoints import read_ahead
-    from everstep.trainer.worker import supervisor
+    from everstep.trainer.worker import plan_helpers
 
     def reading(assignment, plain=read_ahead.read_ahead, read_part=read_ahead._read_part):
         def noting(part):
@@ -58,7 +58,7 @@ def record_reads():
         plain(reader, rank, ranges)
 
     SnapshotReader.read = restoring
-    supervisor.read_ahead = reading
+    plan_helpers.read_ahead = reading
     FileSystemReader.read_data = loading
 
 

@@ -1,7 +1,7 @@
 """Simulated workers and ranks, with the real `Restarts`, `Pace` and `Commits`.
 
 `SimWorker` does what `trainer.worker.supervisor` does, and `SimRank` what
-`trainer.rank.steps` does, in virtual time. The real `decide_step_end` says what
+`trainer.rank.between_steps` does, in virtual time. The real `decide_step_end` says what
 follows each step. As with NCCL, a collective has no timeout: who waits for a dead rank gets an
 error in some jobs, and waits for ever in the others.
 """

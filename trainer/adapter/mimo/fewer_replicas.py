@@ -20,6 +20,7 @@ from everstep.trainer.adapter.mimo import bridges as mimo_bridges
 from everstep.trainer.adapter.mimo import encoders
 from everstep.trainer.adapter.mimo.checkpoints import ModuleSizes
 from everstep.trainer.adapter.mimo.grids import SmallerGrids
+from everstep.trainer.features.fewer_replicas.audit import Audit
 from everstep.trainer.features.fewer_replicas.batch import Replicas
 from everstep.trainer.features.fewer_replicas.padding import Padding
 from everstep.trainer.features.fewer_replicas.world import pin_bucket_size
@@ -46,7 +47,9 @@ def attach(modules: Sequence[ModuleGrid], kept: Collection[int]) -> Callable[[],
     sizes = ModuleSizes(tuple(module.replicas for module in now.values()))
     # An encoder may run several batches for one microbatch of the language model.
     is_language = int(os.environ["RANK"]) in now[rank.language].ranks
-    padding = Padding(rank.replicas, counts_batches=is_language, has_sampler=False)
+    found = Audit(counts_batches=is_language, has_sampler=False)
+    # `RandomNumbers` knows only how Megatron's own sampler deals the microbatches.
+    padding = Padding(rank.replicas, found, keeps_random_numbers=False)
     hooks.attach(grids, rank, full, sizes, padding)
     return rank.replicas
 

@@ -55,7 +55,7 @@ class Audit:
     `counts_batches` is true if each microbatch must be one batch of a loader that Megatron built.
     """
 
-    counts_batches: bool
+    counts_batches: bool = True
     has_sampler: bool = True
     """Whether the batches must come from a `DealtSampler`."""
     has_run: bool = False

@@ -184,14 +184,14 @@ class LastMicrobatch:
         if non_loss_data:
             return None
         loss = sum(it.flatten()[:0].sum().float() for it in outputs_in([*dummy.outputs, output]))
-        report = _without_sums(self._report)
+        joint = {}
         # A sum across replicas holds the real microbatches that the others have just run.
         for name, value in self._report.items():
             for real, again in dummy.sums:
                 if storages_of(value) & storages_of(real):
                     first = value.storage_offset() - real.storage_offset()
-                    report[name] = again.as_strided(value.shape, value.stride(), first)
-        return loss, *map(_one_token, self._tokens), report
+                    joint[name] = again.as_strided(value.shape, value.stride(), first)
+        return _weightless(loss, self._tokens, self._report, joint)
 
 
 def _reduce_again(
@@ -207,15 +207,15 @@ def _wait(work: Any) -> None:
         work.wait()
 
 
-def _without_sums(report: dict[str, Any]) -> dict[str, Any]:
-    """Megatron sums pairs of a loss and its tokens. It averages single values on each rank."""
+def _weightless(
+    zero: Any, tokens: list[Tensor], report: dict[str, Any], joint: dict[str, Any]
+) -> tuple[Any, ...]:
+    """Return a dummy's result, given a real one's. `joint` has its sums across replicas."""
+    # Megatron sums pairs of a loss and its tokens. It averages single values on each rank.
     sums = [name for name, it in report.items() if name == "_samples_seen" or it.numel() == 2]
-    return report | {name: report[name] * 0 for name in sums}
-
-
-def _one_token(tokens: Tensor) -> Tensor:
-    """0.14 would divide by zero tokens, so there is one until `padding.end_forward`."""
-    return tokens * 0 + 1
+    # 0.14 would divide by zero tokens, so there is one until `padding.end_forward`.
+    ones = [it * 0 + 1 for it in tokens]
+    return zero, *ones, report | {name: report[name] * 0 for name in sums} | joint
 
 
 def loss_of_script(loss_function: Callable[..., Any], output: Any, **kwargs: Any) -> Any:
@@ -226,7 +226,7 @@ def loss_of_script(loss_function: Callable[..., Any], output: Any, **kwargs: Any
     with patch.object(dist, "all_reduce", wrap(dist.all_reduce, partial(_add_nothing, shared))):
         loss, *tokens, report = loss_function(output, **kwargs)
     joint = {name: it for name, it in report.items() if storages_of(it) & storages_of(shared)}
-    return loss * 0, *map(_one_token, tokens), _without_sums(report) | joint
+    return _weightless(loss * 0, tokens, report, joint)
 
 
 def _add_nothing(shared: list[Tensor], call: Call) -> Any:

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from everstep.trainer.features.fewer_replicas import cuda_graphs, rank_capacity
+from everstep.trainer.features.fewer_replicas.audit import Audit
 from everstep.trainer.features.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.features.fewer_replicas.padding import Padding
 from everstep.trainer.features.fewer_replicas.sampler import DealtSampler, DealtSteps
@@ -29,7 +30,7 @@ def attach(full_world_size: int, plan: BatchPlan) -> Callable[[], Replicas]:
     Bridge has created its process groups.
     """
     replicas = partial(_replicas, plan)
-    padding = Padding(replicas)
+    padding = Padding(replicas, Audit())
     hooks.attach(FullJob(full_world_size, plan, padding), padding)
     return replicas
 

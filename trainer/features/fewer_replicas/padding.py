@@ -90,24 +90,25 @@ class _Step:
 class Padding:
     """The hooks that add dummy microbatches to a step. They do nothing outside steps.
 
-    For `counts_batches` and `has_sampler`, see `Audit`. If `first_rank_reads`, rank 0 always reads
-    within the schedule. For `evaluation_count`, see `Loaders`.
+    `found` gets what each step has done. If `first_rank_reads`, rank 0 always reads within the
+    schedule. For `evaluation_count`, see `Loaders`.
     """
 
     def __init__(
         self,
         replicas: Callable[[], Replicas],
+        found: audit.Audit,
         evaluation_count: Callable[[], int] = int,
         *,
-        counts_batches: bool = True,
-        has_sampler: bool = True,
+        keeps_random_numbers: bool = True,
         first_rank_reads: bool = False,
     ) -> None:
         self._replicas = replicas
         self._evaluation_count = evaluation_count
         self._evaluated: list[Any] = []
         """The data iterator of the evaluation that is running, if one is."""
-        self._audit = audit.Audit(counts_batches, has_sampler)
+        self._keeps_random_numbers = keeps_random_numbers
+        self._audit = found
         hooks.replace(audit, "current", self._audit)
         collectives.attach()
         self._first_rank_reads = first_rank_reads
@@ -191,8 +192,8 @@ class Padding:
         is_audited = trains or (chunks[0].training and self.last_trained is None)
         watching = self._audit if is_audited else None
         self._step = step = _Step(replicas, full_count, [*chunks], watching, chunks=len(chunks))
-        # MIMO deals its microbatches otherwise, and a captured generator cannot be read.
-        if self._audit.has_sampler and not torch.cuda.is_current_stream_capturing():
+        # A captured generator cannot be read.
+        if self._keeps_random_numbers and not torch.cuda.is_current_stream_capturing():
             step.random = RandomNumbers(self._sizes[is_audited])
         kwargs["forward_step_func"] = partial(_forward, step, kwargs["forward_step_func"])
         kwargs["num_microbatches"] = count = replicas.padded_count(full_count)

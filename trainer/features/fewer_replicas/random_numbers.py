@@ -12,10 +12,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import torch
 from torch import Tensor
+
+from everstep.trainer.hooks import rng_tracker
 
 _DEFAULT: Final = ""
 """The name of the GPU's own generator, beside those of Megatron's tracker."""
@@ -112,34 +114,24 @@ class RandomNumbers:
                 _seek({name: max(it.highest, states[name].offset)})
 
 
-def _generators() -> dict[str, Any]:
-    """Return live generators, or their states in a tracker that is not made for CUDA graphs."""
-    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
+def _default_generator() -> torch.Generator:
+    return torch.cuda.default_generators[torch.cuda.current_device()]
 
-    default = torch.cuda.default_generators[torch.cuda.current_device()]
-    return {_DEFAULT: default, **get_cuda_rng_tracker().get_states()}
+
+def _raw_states() -> dict[str, Tensor]:
+    return {_DEFAULT: _default_generator().get_state(), **rng_tracker.states()}
 
 
 def _states() -> dict[str, _State]:
-    return {name: _State(*_words_of(it).tolist()) for name, it in _generators().items()}
-
-
-def _words_of(generator: Any) -> Tensor:
-    state: Tensor = generator if isinstance(generator, Tensor) else generator.get_state()
-    return state.view(torch.int64)
+    return {name: _State(*it.view(torch.int64).tolist()) for name, it in _raw_states().items()}
 
 
 def _seek(offsets: dict[str, int]) -> None:
-    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
-
-    generators = _generators()
+    states = _raw_states()
     for name, offset in offsets.items():
-        # A recomputation may still need the tracker's old tensor.
-        words = _words_of(generators[name]).clone()
-        words[1] = offset
-        if isinstance(generators[name], Tensor):
-            generators[name] = words.view(torch.uint8)
-        else:
-            generators[name].set_state(words.view(torch.uint8))
-    del generators[_DEFAULT]
-    get_cuda_rng_tracker().set_states(generators)
+        states[name] = states[name].clone()
+        states[name].view(torch.int64)[1] = offset
+    default = states.pop(_DEFAULT)
+    if _DEFAULT in offsets:
+        _default_generator().set_state(default)
+    rng_tracker.load(states)

@@ -19,6 +19,7 @@ from fractions import Fraction
 from typing import Any, Final
 
 from everstep.trainer.features.fewer_replicas import cuda_graphs, rank_capacity
+from everstep.trainer.features.fewer_replicas.audit import Audit
 from everstep.trainer.features.fewer_replicas.batch import BatchPlan, Replicas
 from everstep.trainer.features.fewer_replicas.data import Loaders
 from everstep.trainer.features.fewer_replicas.limits import why_not
@@ -50,7 +51,7 @@ def attach(
     from megatron.training import training
 
     world = World(full_world_size, int(os.environ["WORLD_SIZE"]), plan or BatchPlan(), size)
-    padding = Padding(world.replicas, world.evaluation_count, first_rank_reads=True)
+    padding = Padding(world.replicas, Audit(), world.evaluation_count, first_rank_reads=True)
     hooks.attach(world, Loaders(world.replicas, world.evaluation_count), padding)
     hooks.replace(training, "mpu", _FullParallelState(parallel_state, world))
     return world.replicas

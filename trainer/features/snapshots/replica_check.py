@@ -31,7 +31,7 @@ SAMPLED_ELEMENTS: Final = 64
 TOLERANCE: Final = 0.02
 """The `_fingerprint`s of unrelated values differ by about 1. Replicas may differ by rounding."""
 MAX_ROUNDS: Final = 64
-"""Overflows of float16 delay an optimizer's first state, and plain SGD never has any."""
+"""Overflows of float16 delay an optimizer's first state."""
 NO_STATE_YET: Final = "no optimizer state yet"
 
 
@@ -52,7 +52,7 @@ class ReplicaCheck:
         with suppress(StateUnsupported):
             for group, held in self._state.replicated().items():
                 samples = HostCopies(samples_of(held.moments), stream_for("small state")).result()
-                ballot += flags_for(group, held, samples.values())
+                ballot += flags_for(group, held, samples.values(), self._state)
         flags = self._votes.cast("replicas", ballot).result().flags
         self._rounds_left = self._rounds_left - 1 if NO_STATE_YET in flags else 0
         return difference_in(flags)
@@ -63,11 +63,14 @@ def samples_of(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name: it.view(-1)[:SAMPLED_ELEMENTS] for name, it in tensors.items()}
 
 
-def flags_for(group: str, held: Replicated, samples: Collection[Tensor]) -> list[str]:
+def flags_for(
+    group: str, held: Replicated, samples: Collection[Tensor], state: OptimizerState
+) -> list[str]:
     """Return a rank's ballot. Equal replicas cast the same flags, so the vote stays small."""
     layout = xxh3_64_hexdigest(repr(held.layout).encode())
     flag = json.dumps([group, layout, round(_fingerprint(samples), 3)])
-    return [flag, NO_STATE_YET] if held.awaits_update else [flag]
+    is_early = held.layout and not held.moments and state.awaits_first_update
+    return [flag, NO_STATE_YET] if is_early else [flag]
 
 
 def difference_in(flags: Iterable[str]) -> str:

@@ -51,7 +51,10 @@ def rank(*votes_of_others):
         setattr(steps, name, MagicMock())
     steps._assignment.save_request = None
     steps.done = 6
-    steps.state, steps.has_updated = Namespace(awaits_first_update=False), False
+    steps.state, steps.has_updated = (
+        Namespace(optimizer=Namespace(awaits_first_update=False)),
+        False,
+    )
     steps.votes = Namespace(cast=cast)
     steps.audit.files.allows_extra_save.return_value = False
     steps.saves = SaveSchedule(
@@ -107,7 +110,7 @@ def test_only_an_order_on_demand_repeats_a_save_that_was_lost_before_it_came(is_
 def test_no_rank_saves_while_any_optimizer_lacks_its_state(others):
     steps = rank(*others)
     steps.audit.files.allows_extra_save.return_value = True
-    steps.state.awaits_first_update = not others
+    steps.state.optimizer.awaits_first_update = not others
     steps.saves._save_extra()
     assert not steps.loop.save.called
 
@@ -115,7 +118,7 @@ def test_no_rank_saves_while_any_optimizer_lacks_its_state(others):
 def test_an_optimizer_that_stays_without_state_after_an_update_prevents_no_save():
     steps = rank()
     steps.audit.files.allows_extra_save.return_value = True
-    steps.state.awaits_first_update = steps.has_updated = True
+    steps.state.optimizer.awaits_first_update = steps.has_updated = True
     steps.saves._save_extra()
     assert steps.loop.save.called
 
@@ -123,10 +126,10 @@ def test_an_optimizer_that_stays_without_state_after_an_update_prevents_no_save(
 def test_the_early_save_waits_for_the_first_update():
     steps = rank()
     steps.audit.files.allows_extra_save.return_value = True
-    steps.state.awaits_first_update = True
+    steps.state.optimizer.awaits_first_update = True
     steps.saves.save_early_if_wanted(0)
     assert steps.saves.postpones_early_save and not steps.loop.save.called
-    steps.state.awaits_first_update = steps.audit.files.wants_early_save = False
+    steps.state.optimizer.awaits_first_update = steps.audit.files.wants_early_save = False
     steps.saves.save_early_if_wanted(1)
     steps.saves.save_early_if_wanted(2)
     assert steps.loop.save.call_count == 1

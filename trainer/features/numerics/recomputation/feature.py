@@ -20,7 +20,7 @@ from everstep.trainer.base.host_copies import current_stream
 from everstep.trainer.features.numerics.proofs import Proofs
 from everstep.trainer.features.numerics.recomputation.pieces import Piece, pieces_of
 from everstep.trainer.features.numerics.recomputation.runs import Run, Runs
-from everstep.trainer.hooks import library
+from everstep.trainer.hooks import library, rng_tracker
 from everstep.trainer.hooks.hooks import Feature
 from everstep.trainer.hooks.wrapping import Call
 
@@ -124,12 +124,8 @@ class Recomputations:
 
 def _states_of_generators() -> list[bytes]:
     """Megatron restores these for a recomputation, whereas a script's second pass draws anew."""
-    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
-
-    states = torch.cuda.get_rng_state(), *get_cuda_rng_tracker().get_states().values()
-    # A graph-safe tracker holds live generators.
-    plain = (it.get_state() if isinstance(it, torch.Generator) else it for it in states)
-    return [it.numpy().tobytes() for it in plain]
+    states = torch.cuda.get_rng_state(), *rng_tracker.states().values()
+    return [it.numpy().tobytes() for it in states]
 
 
 RECOMPUTATION: Final = Feature(

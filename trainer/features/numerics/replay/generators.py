@@ -11,6 +11,7 @@ import torch
 from torch.overrides import TorchFunctionMode
 
 from everstep.trainer.base.numpy_state import numpy_state
+from everstep.trainer.hooks import rng_tracker
 
 KINDS: Final = (torch.Generator, random.Random, np.random.RandomState, np.random.Generator)
 
@@ -26,9 +27,7 @@ class Generators:
     """
 
     def __init__(self, others: Iterable[Any]) -> None:
-        from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
-
-        self._tracker = get_cuda_rng_tracker()
+        self._tracker = rng_tracker.tracker()
         self._default = torch.cuda.default_generators[torch.cuda.current_device()]
         self._others = [torch.default_generator, random, np.random, *others]
 

@@ -185,8 +185,6 @@ class Replicated(NamedTuple):
     """The names, dtypes and shapes of all tensors, in the order in which the ranks divide them."""
     moments: dict[str, Tensor]
     """The optimizer's plain tensors that have a value for each element of a weight."""
-    awaits_update: bool
-    """Whether the optimizer has yet to create its state."""
 
 
 class OptimizerState:
@@ -240,6 +238,17 @@ class OptimizerState:
 
     def _cast_places(self) -> list[int]:
         return list(map(Tensor.data_ptr, self._with_casts))
+
+    @property
+    def awaits_first_update(self) -> bool:
+        """Whether an optimizer has yet to create its state, as while a loss scale overflows."""
+        for optimizer in (leaf.optimizer for leaf in leaves(self._optimizer)):
+            # SGD without momentum never has any.
+            groups = (it for it in optimizer.param_groups if it.get("momentum") != 0)
+            weights = [weight for group in groups for weight in group["params"]]
+            if weights and not any(map(optimizer.state.get, weights)):
+                return True
+        return False
 
     def find_edits(self) -> None:
         """Launch a comparison of the model's weights with their masters, for `addresses`."""
@@ -424,8 +433,7 @@ def _replicated(shards: Sequence[_Shard]) -> Replicated:
             is_moment = is_plain and kind in state and tensor.numel() == shard.size
             if is_moment and tensor.is_contiguous() and tensor.untyped_storage().size():
                 moments[f"{kind} of {shard.name}"] = tensor
-    states = [it.state.get(it.updated) for it in shards if it.optimizer is not None]
-    return Replicated(layout, moments, awaits_update=bool(states) and not any(states))
+    return Replicated(layout, moments)
 
 
 def leaves(optimizer: Any) -> Iterator[Any]:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from everstep.trainer.base.numpy_state import numpy_state
+from everstep.trainer.hooks import rng_tracker
 from everstep.trainer.hooks.wrapping import Call
 
 
@@ -37,29 +38,21 @@ class RepeatedCapture:
 
 def random_states() -> dict[str, Any]:
     """Return the states of this rank's generators. Few jobs wait for the GPU here."""
-    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
-
     version, words, gaussian = random.getstate()
     kind, keys, *rest = numpy_state()
-    tracked = get_cuda_rng_tracker().get_states()
     return {
         # torch.save would call Python for each of the 625 words.
         "python": (version, struct.pack(f"{len(words)}I", *words).hex(), gaussian),
         "numpy": (kind, np.asarray(keys, np.uint32).tobytes().hex(), *rest),
         "torch": torch.get_rng_state(),
         "cuda": torch.cuda.default_generators[torch.cuda.current_device()].get_state(),
-        "tracker": {
-            name: rng if isinstance(rng, Tensor) else rng.get_state()
-            for name, rng in tracked.items()
-        },
+        "tracker": rng_tracker.states(),
         "router biases": {layer: bias.cpu() for layer, bias in _router_biases().items()},
     }
 
 
 def load_random_states(saved: dict[str, Any]) -> None:
     """Restore the result of `random_states`."""
-    from megatron.core.tensor_parallel.random import get_cuda_rng_tracker
-
     version, words, gaussian = saved["python"]
     # The snapshots of everstep 0.4 have a tuple here, and a tensor for numpy.
     random.setstate((version, _words(words) if isinstance(words, str) else words, gaussian))
@@ -68,15 +61,7 @@ def load_random_states(saved: dict[str, Any]) -> None:
     np.random.set_state((kind, keys, *rest))
     torch.set_rng_state(saved["torch"])
     torch.cuda.set_rng_state(saved["cuda"])
-    tracker = get_cuda_rng_tracker()
-    states = dict(saved["tracker"])
-    live = tracker.get_states()
-    # A tracker for CUDA graphs holds generators, which a captured graph may already refer to.
-    if generators := [rng for rng in live.values() if not isinstance(rng, Tensor)]:
-        for name, state in saved["tracker"].items():
-            states[name] = live[name] if name in live else generators[0].clone_state()
-            states[name].set_state(state)
-    tracker.set_states(states)
+    rng_tracker.load(saved["tracker"])
     for layer, bias in saved.get("router biases", {}).items():
         _router_biases().setdefault(layer, bias.cuda()).copy_(bias)
 

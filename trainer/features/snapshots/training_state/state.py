@@ -123,17 +123,6 @@ class TrainingState:
         scale: Tensor = self._outermost.get_loss_scale()
         return scale
 
-    @property
-    def awaits_first_update(self) -> bool:
-        """Whether an optimizer has yet to create its state, as while a loss scale overflows."""
-        for optimizer in (leaf.optimizer for leaf in self._leaves):
-            # SGD without momentum never has any.
-            groups = (it for it in optimizer.param_groups if it.get("momentum") != 0)
-            weights = [weight for group in groups for weight in group["params"]]
-            if weights and not any(map(optimizer.state.get, weights)):
-                return True
-        return False
-
     def additions(self) -> dict[str, Addition]:
         """Return the places where a fork or a script may keep more state, by name.
 

@@ -1,10 +1,10 @@
 """A saver that dies or hangs fails the saves that it owes. The savers are Megatron's own."""
 
+import math
 import multiprocessing
 import os
 import signal
 import threading
-import time
 from functools import partial
 from pathlib import Path
 
@@ -12,7 +12,7 @@ import psutil
 import pytest
 import torch
 
-from everstep.trainer.features.checkpoints.checkpointing.saver_watch import Patience
+from everstep.trainer.features.checkpoints.checkpointing.saver_watch import Patience, signs_of
 from everstep.trainer.features.checkpoints.checkpointing.savers import Savers
 from everstep.trainer.hooks.wrapping import wrap
 
@@ -21,6 +21,21 @@ FORK = multiprocessing.get_context("fork")
 
 
 LIMIT = 2.0
+JUDGED = FORK.RawValue("i")
+"""`LIMIT` holds only while this process lives. On a busy machine, a healthy saver may wait longer
+than that for a CPU, which looks like a hang. A job's limits are many minutes."""
+SLOW_WRITES = 40
+"""One comes before each look at the saver, and the looks are at least `LIMIT` / 20 apart."""
+MAY_WRITE, HAS_WRITTEN = FORK.Semaphore(0), FORK.Semaphore(0)
+
+
+def patience():
+    is_judged = JUDGED.value and psutil.pid_exists(JUDGED.value)
+    return Patience(LIMIT if is_judged else math.inf, LIMIT / 2)
+
+
+def start_limit():
+    JUDGED.value = os.getpid()
 
 
 @pytest.fixture
@@ -34,7 +49,8 @@ def caller(monkeypatch):
     monkeypatch.setattr(torch.cuda, "synchronize", lambda: None)
 
     kind = async_utils.PersistentAsyncCaller
-    savers = Savers(lambda: Patience(LIMIT, LIMIT / 2))
+    JUDGED.value = 0
+    savers = Savers(patience)
     for name, hook in (
         ("schedule_async_call", savers.schedule),
         ("is_current_async_call_done", savers.is_done),
@@ -65,24 +81,26 @@ def die_if(is_due):
 def copy(name):
     die_if(name == "copying")
     while name == "spinning in the copy":
-        pass
+        start_limit()
 
 
 def write(name, _, results):
     if name == "deadlocked":
+        start_limit()
         threading.Event().wait()
     if name == "deadlocked writer":
         if not os.fork():
             threading.Event().wait()
+        start_limit()
         os.wait()
     if name == "stopped":
         os.kill(os.getpid(), signal.SIGSTOP)
     if name == "no exit":
         threading.Thread(target=threading.Event().wait).start()
-    ends_at = time.monotonic() + 2 * LIMIT * (name == "slow")
-    while time.monotonic() < ends_at:
+    for _ in range(SLOW_WRITES if name == "slow" else 0):
+        MAY_WRITE.acquire()
         Path(os.devnull).write_bytes(b"x")
-        threading.Event().wait(LIMIT / 10)
+        HAS_WRITTEN.release()
     die_if(name == "writing")
     results.put(name)
     die_if(name == "reporting")
@@ -142,6 +160,7 @@ def test_a_hung_saver_is_named_and_replaced(caller, results, how, says):
 
 
 def test_a_request_that_never_reaches_the_saver_fails(caller, results):
+    start_limit()
     caller.schedule_async_call(
         async_utils.AsyncRequest(write, ("", None, results), [], preload_fn=lambda: "no pickle")
     )
@@ -155,14 +174,26 @@ def test_a_hang_is_found_while_training_goes_on(caller, results):
     assert "saver hung" in str(results.get_nowait())
 
 
-def test_a_slow_saver_may_exceed_the_limit(caller, results):
+def test_a_slow_saver_may_exceed_the_limit(caller, results, monkeypatch):
+    writes = [*range(SLOW_WRITES)]
+
+    def look_after_a_write(pid):
+        if writes:
+            writes.pop()
+            MAY_WRITE.release()
+            HAS_WRITTEN.acquire()
+        JUDGED.value = pid if writes else 0
+        return signs_of(pid)
+
     save(caller, results, "slow")
+    monkeypatch.setattr(f"{Savers.__module__}.signs_of", look_after_a_write)
     assert finish(caller, results) == "slow"
 
 
 def test_the_end_of_a_job_does_not_wait_for_a_saver_that_cannot_exit(caller, results):
     save(caller, results, "no exit")
     assert finish(caller, results) == "no exit"
+    start_limit()
     caller.close()
     assert caller.process is None
 

@@ -62,7 +62,7 @@ def test_a_worker_whose_killed_rank_takes_long_to_exit_has_no_deadline(monkeypat
     worker = Supervisor(Mock(), Mock(member=OLD[0], health=HealthConfig(), faults=()), config)
     worker._spec.clock.now, worker._standby, worker._wake_standby = float, Mock(), Mock()
     plan = Mock(generation=1, is_in_place=False, placement=[(Mock(), OLD[0])])
-    plan.megatron.command, worker._host_store, shown = None, Mock(), []
+    plan.megatron.command, worker._helpers, shown = None, Mock(), []
     plan.megatron.operating.values = {}
     monkeypatch.setattr("pickle.dumps", Mock())
     for order in Adopt(plan), Quiesce(2, True, (), "a failure"):

@@ -48,7 +48,7 @@ def ballot(
     adam.step()
     state = OptimizerState([model], kind(adam), Owners(group, rank, 2), Owners("experts"))
     ((name, held),) = state.replicated().items()
-    return flags_for(name, held, samples_of(held.moments).values())
+    return flags_for(name, held, samples_of(held.moments).values(), state)
 
 
 @pytest.mark.parametrize("noise", [0.0, 2**-9])
