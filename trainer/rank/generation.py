@@ -52,12 +52,10 @@ from everstep.trainer.features.inputs.initial_weights import InitialWeights
 from everstep.trainer.features.inputs.same_inputs import SameInputs
 from everstep.trainer.features.inputs.world import PlannedWorld
 from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import forget_peak_memory
-from everstep.trainer.features.numerics.products.products import Products
-from everstep.trainer.features.numerics.proofs import Proofs
+from everstep.trainer.features.numerics.guest_guard import GuestGuard
 from everstep.trainer.features.reduced_tp.guest import GuestRank
 from everstep.trainer.features.reduced_tp.guest_exchange import GuestCheck, GuestExchange
 from everstep.trainer.features.reduced_tp.guest_rendezvous import GuestRendezvous
-from everstep.trainer.features.reduced_tp.guest_reruns import GuestReruns
 from everstep.trainer.features.snapshots import pinned_buffers
 from everstep.trainer.features.steps.phases import Phases
 from everstep.trainer.features.steps.skips import Skips
@@ -295,17 +293,15 @@ class _InGuest(Generation):
         soundness = Soundness(assignment, store, self._interruption)
         votes = self._world.votes(soundness.of_launched_work)
         self._resources.callback(votes.close)
-        reruns = GuestReruns(assignment, self._link, self._watch, votes, rendezvous)
-        self._proofs = Proofs(assignment, self._link, self._interruption)
-        products = Products(self._proofs)
-        self._resources.callback(products.close)
+        self._numerics = numerics = GuestGuard(assignment, self._link, self._watch, votes)
+        self._resources.callback(numerics.close)
         self._guest = GuestRank(
-            assignment, self._link, self._watch, rendezvous, replicas, soundness, reruns, products
+            assignment, self._link, self._watch, rendezvous, replicas, soundness, numerics
         )
 
     def receive(self, message: Received) -> None:
         super().receive(message)
-        self._proofs.receive(message)
+        self._numerics.receive(message)
 
     @contextmanager
     def running(self) -> Iterator[None]:

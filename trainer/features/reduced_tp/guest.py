@@ -27,7 +27,7 @@ from everstep.trainer.features.fewer_replicas.batch import Replicas
 from everstep.trainer.features.hangs.watch import RankMonitor
 from everstep.trainer.features.in_place.communicators import keeper
 from everstep.trainer.features.metrics.gpu_usage.gpu_metrics import peak_memory
-from everstep.trainer.features.numerics.products.products import Products
+from everstep.trainer.features.numerics.guest_guard import GuestGuard
 from everstep.trainer.features.reduced_tp.guest_model.blocks import Shards
 from everstep.trainer.features.reduced_tp.guest_model.loop import GuestLoop
 from everstep.trainer.features.reduced_tp.guest_model.metrics import Buffers, Sums
@@ -41,7 +41,6 @@ from everstep.trainer.features.reduced_tp.guest_rendezvous import (
     WEIGHTS,
     GuestRendezvous,
 )
-from everstep.trainer.features.reduced_tp.guest_reruns import GuestReruns
 from everstep.trainer.features.snapshots.training_state.state import Progress
 from everstep.trainer.hooks import hooks
 from everstep.trainer.votes.soundness import Soundness
@@ -62,8 +61,7 @@ class GuestRank:
         rendezvous: GuestRendezvous,
         replicas: Callable[[], Replicas],
         soundness: Soundness,
-        reruns: GuestReruns,
-        products: Products,
+        numerics: GuestGuard,
     ) -> None:
         assert assignment.guest is not None
         self._assignment = assignment
@@ -72,8 +70,7 @@ class GuestRank:
         self._rendezvous = rendezvous
         self._replicas = replicas
         self._soundness = soundness
-        self._reruns = reruns
-        self._products = products
+        self._numerics = numerics
         self._number = assignment.plan.guests.index(assignment.guest)
         self._padded = PaddedModel(assignment.degree, assignment.guest, rendezvous.vocabulary)
         loop = BridgeGuestLoop if assignment.config.megatron.bridge else GuestLoop
@@ -115,7 +112,7 @@ class GuestRank:
                 self._soundness.vouch_as_guest()
             order = self._rendezvous.next_order()
             while order.asks_about is not None:
-                self._reruns.publish_results(order.asks_about)
+                self._rendezvous.publish_results(self._numerics.results_of(order.asks_about))
                 order = self._rendezvous.next_order()
             for done in order.committed:
                 self._report(done)
@@ -157,8 +154,7 @@ class GuestRank:
         loss_scale = self._buffers.distribute()
         added_tokens = self._padded.added_tokens
         passes = partial(self._loop.compute, loss_scale, added_tokens, sums.keep_counts)
-        with self._products.sampled(progress.step):
-            reports = self._reruns.checked(passes, self._model, has_computed=self.has_computed)
+        reports = self._numerics.checked(passes, self._model, has_computed=self.has_computed)
         self._padded.check_gradients()
         if not self._assignment.config.megatron.is_trusted and (why := audit.problem()):
             raise GuestUnfit(why)

@@ -1,4 +1,4 @@
-"""Traces a NaN in a reduced-TP guest replica to one of its GPUs.
+"""What a rank of a guest does about wrong numbers: it checks products, and traces a NaN to a GPU.
 
 Megatron cannot rerun a step in a guest, so the controller repeats it in a new plan, in which the
 guest records checksums. If these point to one GPU, and again in a third run, the full replicas run
@@ -10,39 +10,38 @@ The full replicas diagnose a NaN that no check rejects, for which the guest tell
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 from torch import nn
 
 from everstep.elastic.protocol.anomalies import AnomalyKind, Diagnosis, Remedy
 from everstep.elastic.protocol.messages import Anomaly
-from everstep.elastic.worker.link import AgentLink
+from everstep.elastic.worker.link import AgentLink, Received
 from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.base.errors import GuestUnfit
 from everstep.trainer.features.hangs.watch import RankMonitor
 from everstep.trainer.features.numerics.culprits import Culprits, Suspects
+from everstep.trainer.features.numerics.judging.rank_result import RankResult
+from everstep.trainer.features.numerics.products.products import Products
+from everstep.trainer.features.numerics.proofs import Proofs
 from everstep.trainer.features.numerics.rerun_hooks.local_results import LocalResults
-from everstep.trainer.features.reduced_tp.guest_model.metrics import Reports
-from everstep.trainer.features.reduced_tp.guest_rendezvous import GuestRendezvous
 from everstep.trainer.votes.votes import Votes
 
+T = TypeVar("T")
 
-class GuestReruns:
-    """Handles Megatron's failed checks in a rank of a guest, whose ranks cast these `votes`."""
+
+class GuestGuard:
+    """Handles the failed checks in a rank of a guest, whose ranks cast these `votes`."""
 
     def __init__(
-        self,
-        assignment: RankContext,
-        link: AgentLink,
-        watch: RankMonitor,
-        votes: Votes,
-        rendezvous: GuestRendezvous,
+        self, assignment: RankContext, link: AgentLink, watch: RankMonitor, votes: Votes
     ) -> None:
         self._assignment = assignment
         self._link = link
         self._watch = watch
         self._votes = votes
-        self._rendezvous = rendezvous
+        self._proofs = Proofs(assignment, link, watch.interruption)
+        self._products = Products(self._proofs)
         self._culprits = Culprits(assignment, watch, votes)
         rerun = assignment.plan.pending_rerun
         self._repeated = rerun.step if rerun else -1
@@ -51,10 +50,20 @@ class GuestReruns:
         self._local = LocalResults(is_measured=lambda _: True)
         self._began = 0.0
 
-    def checked(
-        self, passes: Callable[[], Reports], model: list[nn.Module], *, has_computed: bool
-    ) -> Reports:
+    def receive(self, message: Received) -> None:
+        """Follow the controller's orders on how much to check. Any thread may call this."""
+        self._proofs.receive(message)
+
+    def close(self) -> None:
+        """Free the checks' GPU memory."""
+        self._products.close()
+
+    def checked(self, passes: Callable[[], T], model: list[nn.Module], *, has_computed: bool) -> T:
         """Run a step's `passes`. If Megatron rejects a result, this never returns."""
+        with self._products.sampled(self._watch.step):
+            return self._judged(passes, model, has_computed=has_computed)
+
+    def _judged(self, passes: Callable[[], T], model: list[nn.Module], *, has_computed: bool) -> T:
         step = self._watch.step
         local = self._local
         self._began = self._assignment.spec.clock.now()
@@ -62,7 +71,7 @@ class GuestReruns:
         if is_repeated := step <= self._repeated:
             self._culprits.recorder.start()
         with local.watching(step):
-            reports: Reports = local.run_passes(passes)
+            reports: T = local.run_passes(passes)
         if local.error and not _has_finite_weights(model):
             # The previous update has spoiled them, as the full replicas are about to learn.
             local.error = None
@@ -76,9 +85,9 @@ class GuestReruns:
             raise local.error
         return reports
 
-    def publish_results(self, step: int) -> None:
-        """Tell the full replicas what this guest has computed. All its ranks must call this."""
-        self._rendezvous.publish_results(self._local.of_ranks(step))
+    def results_of(self, step: int) -> list[RankResult]:
+        """Return what this guest's ranks have computed. All of them must call this."""
+        return self._local.of_ranks(step)
 
     def _judge_repetition(self) -> None:
         own = [str(self._assignment.spec.member)] if self._local.error else []
