@@ -204,8 +204,9 @@ def operating_in(entries: Iterable[JournalEntry]) -> Mapping[str, Any]:
 def dotted(config: Mapping[str, Any]) -> dict[str, Any]:
     """Return the settings in a job's sections by their dotted names."""
     sections = {name: it for name, it in config.items() if isinstance(it, Mapping)}
-    # An update changes each reason on its own.
-    sections["megatron.why_not"] = sections.get("megatron", {}).get("why_not", {})
+    if isinstance(reasons := sections.get("megatron", {}).get("why_not"), Mapping):
+        # An update changes each reason on its own.
+        sections["megatron.why_not"] = reasons
     return {f"{name}.{key}": value for name, it in sections.items() for key, value in it.items()}
 
 
