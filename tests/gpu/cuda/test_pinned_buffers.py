@@ -1,9 +1,11 @@
 """Snapshot buffers are pinned in pieces, and also work where they are not pinned."""
 
+import ctypes
 import io
 import os
+import time
 from contextlib import redirect_stderr
-from itertools import chain
+from itertools import chain, pairwise
 
 import pytest
 import torch
@@ -56,3 +58,27 @@ def copy_with_a_driver_that_pins(pieces):
 @pytest.mark.parametrize("pieces", [0, 1, 2])
 def test_each_piece_is_pinned_once_and_a_refusal_only_warns(pieces):
     call(copy_with_a_driver_that_pins, pieces)
+
+
+def pin_with_a_driver_that_touches_every_page():
+    runtime, calls = torch.cuda.cudart(), []
+    register = runtime.cudaHostRegister
+
+    def timed(address, size, flags):
+        began = time.monotonic()
+        ctypes.memset(address, 0, size)
+        calls.append((began, time.monotonic()))
+        return register(address, size, flags)
+
+    runtime.cudaHostRegister = timed
+    os.ftruncate(file := memfd_create("buffer"), 3 * PIECE_BYTES)
+    buffers = PinnedBuffers()
+    buffers.assign(0, file)
+    buffers.resume_pinning()
+    buffers.wait_for_pinning()
+    assert len(calls) == 3
+    assert all(later - ended >= ended - began for (began, ended), (later, _) in pairwise(calls))
+
+
+def test_pinning_leaves_the_driver_to_training_for_half_of_the_time():
+    call(pin_with_a_driver_that_touches_every_page)

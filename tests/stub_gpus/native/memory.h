@@ -94,6 +94,9 @@ cudaError_t cudaHostRegister(void* pointer, size_t size, unsigned) {
   return in_context([&] {
     if (range_of(pointer).start) return cudaErrorHostMemoryAlreadyRegistered;
     add_range(pointer, size, cudaMemoryTypeHost);
+    // As on an H200, no thread can launch while the driver pins, at 2.7 GB/s.
+    Locked locked(lock);
+    std::this_thread::sleep_for(std::chrono::duration<double>(size / 2.7e9));
     return cudaSuccess;
   });
 }

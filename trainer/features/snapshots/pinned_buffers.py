@@ -1,8 +1,10 @@
 """This process's snapshot buffers, which stay pinned from one plan to the next.
 
-Pinning takes up to a second per gigabyte, holds driver locks that all ranks of a node share, and
-fails for more than 2 GiB at once on some kernels. So a background thread pins a buffer in pieces,
-between two snapshots. Copies into a piece that is not pinned work too, but are slower.
+Pinning fails for more than 2 GiB at once on some kernels, and holds a lock of the driver that every
+launch needs: on an H200, for 25 ms per piece. So a background thread pins a buffer in pieces,
+between two snapshots, and rests after each for as long as it took. Otherwise training would get in
+only one launch between two pieces. Copies into a piece that is not pinned work too, at a fifth of
+the speed.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import mmap
 import os
 import threading
+import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -31,7 +34,8 @@ class PinnedBuffers(Buffers):
 
     def __init__(self) -> None:
         super().__init__()
-        self._has_mapped = self._has_warned = self._was_refused = self._must_pause = False
+        self._has_mapped = self._has_warned = self._was_refused = False
+        self._must_pause = threading.Event()
         self._pinned: dict[mmap.mmap, int] = {}
         """The number of bytes at the start of each buffer that are pinned."""
         self._thread: threading.Thread | None = None
@@ -67,7 +71,7 @@ class PinnedBuffers(Buffers):
             self.pause_pinning()
             pageable = [it for it, pinned in self._pinned.copy().items() if pinned < len(it)]
             if pageable and not self._was_refused:
-                self._must_pause = False
+                self._must_pause.clear()
                 # A failed call leaves an error that its thread's next kernel launch would raise.
                 # This thread launches none.
                 given = torch.cuda.current_device(), pageable
@@ -77,7 +81,7 @@ class PinnedBuffers(Buffers):
     def pause_pinning(self) -> None:
         """Stop after the current piece. Call this before a copy or the capture of a CUDA graph."""
         with self._lock:
-            self._must_pause = True
+            self._must_pause.set()
             self.wait_for_pinning()
 
     def wait_for_pinning(self) -> None:
@@ -99,11 +103,12 @@ class PinnedBuffers(Buffers):
             address = _address(memory)
             for start in range(self._pinned[memory], len(memory), PIECE_BYTES):
                 size = min(PIECE_BYTES, len(memory) - start)
+                began = time.monotonic()
                 if error := int(torch.cuda.cudart().cudaHostRegister(address + start, size, 0)):
                     self._give_up(f"returned {error}")
                     return
                 self._pinned[memory] += size
-                if self._must_pause:
+                if self._must_pause.wait(time.monotonic() - began):
                     return
 
     def _give_up(self, how: str) -> None:
