@@ -22,7 +22,7 @@ again:
 The last two take 11 s more if the GPUs are too full for a standby's CUDA context. A warm-up takes
 93 s. Data sets of the script's own move 12 of these into the pause that follows it.
 
-A start takes 4.4 s more for the launcher, and 4.2 of the 12.2 s that test a node's GPUs. At
+A start takes 2.6 s more for the launcher, and 4.2 of the 12.2 s that test a node's GPUs. At
 that test's upper bound of 76 s, everstep would be behind NVRx under Slurm below 2,048 GPUs.
 """
 
@@ -45,8 +45,9 @@ HOST_SECONDS = 0.0055
 """What everstep adds to a step however rare its snapshots are (docs/benchmarks.md)."""
 COPY_SECONDS = 0.0065
 """What a snapshot adds to that in the training thread, and by holding the GIL (the same page)."""
-HOST_LINK_BYTES = 25e9
-"""The bytes per second from a GPU to host memory. This is assumed, at half of PCIe 5.0 x16."""
+HOST_LINK_BYTES = 27e9
+"""The bytes per second of a snapshot's copy. `everstep gpu-check` measures twice as many on one
+H200, but in many nodes two GPUs share a link."""
 HANDOVER_SECONDS = 1.0
 """The assumed time until the agents have a local copy whose transfer takes milliseconds."""
 
@@ -65,8 +66,8 @@ RESTART_GROUPS = 7
 """The process groups of a rank in TrainMover's job (5.1), which share `_COMMUNICATORS`."""
 
 # The measured inputs, from which everstep's costs of a start are derived.
-RESUME_RATIO = 1.22
-"""everstep's time to resume a tiny job, divided by torchrun's (`benchmarks.launch`)."""
+RESUME_RATIO = 1.13
+"""everstep's time to resume a tiny job on three nodes, over torchrun's (`benchmarks.launch`)."""
 _AFTER_TORCH = 0.4
 """The share of that job's imports that is left when the tests of the GPUs begin."""
 CONTEXT_SECONDS = 1.4

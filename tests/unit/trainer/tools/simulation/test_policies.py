@@ -16,6 +16,7 @@ from everstep.trainer.tools.simulation.costs import (
     DATA_LOADER,
     FREE,
     HANDOVER_SECONDS,
+    HOST_LINK_BYTES,
     HOST_SECONDS,
 )
 from everstep.trainer.tools.simulation.engine import simulate
@@ -325,7 +326,7 @@ def test_local_copies_cost_every_step_and_help_unless_a_host_is_lost(
         "everstep.trainer.tools.simulation.scenario.snapshot_bytes", lambda _: shard_bytes
     )
     seconds = pauses(failure, costs=FREE | {"step": 10, "megatron_ratio": 1.02}, spares=8)
-    local = COPY_SECONDS + 0.002 if shard_bytes == 50e6 else 0.0
+    local = COPY_SECONDS + shard_bytes / HOST_LINK_BYTES if shard_bytes == 50e6 else 0.0
     backup = 0.2 - HOST_SECONDS - local
     # Ranks that measure only a cheap copy back up more often.
     every = 8 if local else 10
