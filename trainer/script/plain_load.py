@@ -61,11 +61,6 @@ def known_save(config: RunConfig) -> str:
     """Return a job's --save as an absolute path or the URL of a bucket, or ""."""
     if config.megatron.why_no_hooks:
         return _usable(save_without_hooks(config))
-    return found_save(config)
-
-
-def found_save(config: RunConfig) -> str:
-    """Do what `known_save` does, with only what a read or the ranks have found."""
     return _usable(config.megatron.plain_save or config.checkpoint.location)
 
 

@@ -464,7 +464,8 @@ class FailurePolicy:
             for ban in bans.active
             if ban.until is not None and ban.until <= now
             if has_trained or ban.source is Source.QUARANTINE
-            if not any(gpu.node in job.storage.nodes for gpu in banned_gpus([ban]))
+            if not ban.generation
+            or not any(gpu.node in job.storage.nodes for gpu in banned_gpus([ban]))
         ]
         entries: list[Effect] = []
         if over:

@@ -13,6 +13,7 @@ from typing import Any, Self
 from everstep.elastic.config.store import StoreConfig
 from everstep.elastic.launch.joining import started_file
 from everstep.elastic.launch.stored_job import Notify
+from everstep.trainer.config.earlier_releases import upgraded
 from everstep.trainer.config.file import explained, load_settings, read_settings, with_overrides
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import OF_THIS_HOST, ShortJob, is_short, short_job
@@ -88,7 +89,7 @@ class JobFile:
             "process joins with the running job's settings, including its updates."
         )
         own = {name: it for name, it in self.settings.items() if name in OF_THIS_HOST}
-        return replace(self, settings=json.loads(started) | own)
+        return replace(self, settings=upgraded(json.loads(started)) | own)
 
 
 def _dotted(settings: dict[str, Any], prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -20,7 +20,7 @@ from everstep.trainer.launch.reading.first_save import run_dir_for
 from everstep.trainer.launch.reading.run_dirs import own_run_dir, run_dir_or_new
 from everstep.trainer.launch.starting.prepare import RunRefused
 from everstep.trainer.launch.starting.this_host import launch
-from everstep.trainer.script.plain_load import found_save
+from everstep.trainer.script.plain_load import known_save
 
 
 def run_job(
@@ -53,7 +53,7 @@ def run_job(
         say(outcome_line(ended.outcome, ended.reason))
         config = relaunched(config, ended.relaunch)
         run_dir = target
-        if follow_save and (save := found_save(config)):
+        if follow_save and (save := known_save(config)):
             follow_save(save)
             run_dir = run_dir_for(save)
         existing = Existing.RESUME
