@@ -70,7 +70,7 @@ def flip_at_snapshot():
         import torch
 
         if step == 3 and (seen[0]._assignment.plan.generation, seen[0]._assignment.rank) == (1, 1):
-            tensors = seen[0]._state.optimizer.updated_tensors()
+            tensors = seen[0]._committer.state.optimizer.updated_tensors()
             next(it for it in tensors if it.numel()).data.view(-1).view(torch.int32)[0] ^= 1 << 25
         plain(snapshots, step, *args)
 

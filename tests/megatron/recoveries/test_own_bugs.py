@@ -7,6 +7,7 @@ import pytest
 
 from everstep.elastic.agent.machine import AgentMachine
 from everstep.elastic.controller.controller import Controller
+from everstep.elastic.controller.reports import Reports
 from everstep.elastic.protocol.messages import StepDone
 from everstep.elastic.snapshots.files import shards_on_disk
 from everstep.trainer.launch.exit_codes import ExitCode
@@ -35,7 +36,7 @@ def at_steps(actions):
 
 def break_agent_once_and_controller_at_every_step():
     at_steps({4: bug})
-    Controller._record_step = bug
+    Reports._record_step = bug
 
 
 def break_controller_for_good_and_terminate():

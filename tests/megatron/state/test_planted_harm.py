@@ -110,10 +110,10 @@ def test_a_rollback_that_destroys_a_checkpoint_of_the_same_launch_is_caught(tmp_
 
 
 def record_the_load_beside_its_checkpoint():
-    from everstep.trainer.features.checkpoints import loading
+    from everstep.trainer.features.checkpoints import load_record
 
-    write = loading.write_last_load
-    loading.write_last_load = lambda _, record: write("base", record)
+    write = load_record.write_last_load
+    load_record.write_last_load = lambda _, record: write("base", record)
 
 
 @pytest.mark.chaos
