@@ -17,7 +17,7 @@ from typing import Any
 
 import yaml
 
-from deploy.alerts import Thresholds
+from deploy.alert_parts import Thresholds
 from deploy.queries import Jobs
 from deploy.rules import rule_file
 from everstep.elastic.config.earlier_names import OF_GUESTS, OF_MEGATRON

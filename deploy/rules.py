@@ -19,7 +19,8 @@ from typing import Any
 
 import yaml
 
-from deploy.alerts import WAITING, Alert, Thresholds, alerts
+from deploy.alert_parts import Alert, Thresholds
+from deploy.alerts import WAITING, alerts
 from deploy.queries import JOB, ONE_INCIDENT, Jobs
 from everstep.elastic.snapshots.pace import COSTLY_SECONDS_AT_RISK
 

@@ -2,7 +2,8 @@
 
 from inspect import cleandoc
 
-from deploy.alerts import Thresholds, alerts
+from deploy.alert_parts import Thresholds
+from deploy.alerts import alerts
 from deploy.queries import Jobs
 from docs.reference.text import blocks
 

@@ -17,7 +17,8 @@ from urllib.request import urlopen
 import pytest
 from observe_queries import filled
 
-from deploy.alerts import Thresholds, alerts
+from deploy.alert_parts import Thresholds
+from deploy.alerts import alerts
 from deploy.dashboards import expressions
 from deploy.queries import Jobs
 from deploy.rules import recording_rules

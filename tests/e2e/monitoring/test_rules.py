@@ -13,7 +13,8 @@ import pytest
 import yaml
 from observe_queries import exported, filled
 
-from deploy.alerts import Thresholds, alerts
+from deploy.alert_parts import Thresholds
+from deploy.alerts import alerts
 from deploy.dashboards import BOARDS, build, expressions
 from deploy.queries import Jobs
 from deploy.rules import recording_rules, rule_file
