@@ -93,11 +93,12 @@ demo: $(MEGATRON) ## Train with Megatron through a kill, a lost GPU and its retu
 test: $(MEGATRON) $(VENV)/packages/engine ## Run the fast unit tests, a sample of the simulation and real Megatron recoveries (5 to 10 minutes)
 	@$(PYTHON) -m tests.suites test-unit --background test-megatron-recovery
 
-check: $(DEV_STAMP) ## Check formatting, lint, types and the direction of imports
+check: $(DEV_STAMP) ## Check formatting, lint, types, the direction of imports and the size of the source
 	$(BIN)/ruff format --check
 	$(BIN)/ruff check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m tests.source_size
 	$(BIN)/hadolint deploy/Dockerfile.cuda
 
 docs: $(DEV_STAMP) ## Build the manual as a searchable site in build/site, and fail on broken links
