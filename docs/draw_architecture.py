@@ -113,7 +113,7 @@ BOXES: Mapping[str, Box] = {
     "elastic.store": Box(1.8, 6, "memory or etcd"),
     "elastic.rendezvous": Box(2.9, 6, "group addresses"),
     "elastic.faults": Box(4, 6, "injected failures"),
-    "elastic.snapshots": Box(3.7, 7, "state in host memory"),
+    "elastic.snapshots": Box(1, 6, "state in host memory"),
     "elastic.protocol": Box(0, 7, "messages, plans"),
     "elastic.config": Box(1.5, 7, "cluster, deadlines"),
     "elastic.checkpoint": Box(2.4, 8, "checkpoint files"),
