@@ -6,12 +6,10 @@ another communicator for each pair of ranks that exchange messages outside of a 
 From 2.15 on it means `ProcessGroupNCCL2`, or *nccl2*, which has one communicator and connects when
 it is created. torch splits that from the world's communicator, for which all ranks must take part.
 
-With the old backend, a rank may need a new process after it has used a broken connection, and no
-communicator is kept if the script passes `device_id` to `init_process_group`. With nccl2, none is
-kept with NCCL_COMM_SPLIT_SHARE_RESOURCES=1, and an abort takes `ncclCommRevoke`, which NCCL has
-since 2.28. It connects even unused groups, which a recovery skips if torch has the option
-`lazy_init`. If the script's first message in such a group comes only after that, the job hangs and
-recovers once more.
+With the old backend, a rank may need a new process after it has used a broken connection. With
+nccl2, an abort takes `ncclCommRevoke`, which NCCL has since 2.28. That backend connects even unused
+groups, which a recovery skips if torch has the option `lazy_init`. If the script's first message in
+such a group comes only after that, the job hangs and recovers once more.
 """
 
 from __future__ import annotations

@@ -13,8 +13,6 @@ between its attempts to connect, and would wake up in a communicator that the ab
 A rank that is still connecting to a peer gets a new process, and NCCL may even end it with a
 segmentation fault. On torch 2.7, the stages of an interleaved pipeline get new processes too
 (`ABORTS_IN_TURN`). Neither counts against its GPU.
-
-Under TP, learned position embeddings are known to ruin a context after an abort.
 """
 
 from __future__ import annotations
