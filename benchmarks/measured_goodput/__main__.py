@@ -99,8 +99,8 @@ class Run(NamedTuple):
 
 def runs_of(count: int) -> list[Run]:
     """Return the runs in turns, so that a change of the machine's speed affects all alike."""
-    turns = product(range(1, count + 1), SCENARIOS, POLICIES)
-    return [Run(launcher, scenario, number) for number, scenario, launcher in turns]
+    order = product(range(1, count + 1), SCENARIOS, POLICIES)
+    return [Run(launcher, scenario, number) for number, scenario, launcher in order]
 
 
 def main() -> None:

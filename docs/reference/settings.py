@@ -1,7 +1,7 @@
 """The page of settings, from the same schema as `everstep config`."""
 
 from docs.reference.text import blocks, prose, table
-from everstep.trainer.config.from_flags import is_fact
+from everstep.trainer.config.from_flags import is_derived
 from everstep.trainer.config.schema import RECORDED, Setting, with_entries
 
 USUAL_LIMITS = """
@@ -30,8 +30,8 @@ and do not need to set them. `everstep config --all` prints their defaults and l
 
 def page() -> str:
     """Return the Markdown of settings.md."""
-    entries = [_entry(each) for each in with_entries() if not is_fact(each.name)]
-    recorded = [(f"`{it.name}`", prose(it.meaning)) for it in with_entries() if is_fact(it.name)]
+    entries = [_entry(each) for each in with_entries() if not is_derived(each.name)]
+    recorded = [(f"`{it.name}`", prose(it.meaning)) for it in with_entries() if is_derived(it.name)]
     return blocks(
         INTRODUCTION,
         USUAL_LIMITS,

@@ -5,7 +5,7 @@ newer orders. Workers get orders only from their agent, so this pure filter prot
 cannot drop every copy, because a controller repeats some orders on purpose.
 
 The orders that are not named here are safe by themselves. `Quiesce`, plans, `WarmSpares`,
-`RunPairTest`, `ScrutinyChanged` and `SnapshotRequested` carry their generation, `Leave` names the
+`RunPairTest`, `CheckLevelChanged` and `SnapshotRequested` carry their generation, `Leave` names the
 agent's life, `StorageHolds` only delays deadlines, and the rest change nothing the second time.
 """
 

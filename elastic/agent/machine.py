@@ -97,7 +97,7 @@ from everstep.elastic.protocol.plan_history import (
     rank_setup_of,
 )
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.elastic.protocol.proofs import ScrutinyChanged
+from everstep.elastic.protocol.proofs import CheckLevelChanged
 from everstep.elastic.protocol.topology import Member
 from everstep.elastic.protocol.updates import (
     CheckUpdate,
@@ -292,7 +292,7 @@ class AgentMachine:
                 return [events.SendToWorkers(event, self.devices.members)]
             case SaveRequested() | CheckUpdate() | ProfileRequested():
                 return [self._send_to_ready(event)]
-            case SnapshotRequested() | StorageHolds() | ScrutinyChanged():
+            case SnapshotRequested() | StorageHolds() | CheckLevelChanged():
                 return [self._send_to_ready(event)]
             case SettingsChanged():
                 # Workers that are still starting have the old timeouts too.

@@ -29,7 +29,7 @@ from everstep.elastic.agent.agent import Agent
 from everstep.elastic.agent.events import Departure
 from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.controller_node import ControllerNode
-from everstep.elastic.allocation.launch_facts import LaunchFacts
+from everstep.elastic.allocation.launch_info import LaunchInfo
 from everstep.elastic.allocation.launch_watch import LaunchWatch
 from everstep.elastic.allocation.node_membership import NODES_LOST, End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
@@ -93,7 +93,7 @@ class NodeWork:
     etcd: PrivateEtcd | None
     """This node's member of the private etcd, if it runs one."""
     kube_node: str
-    facts: LaunchFacts
+    launch_info: LaunchInfo
     standing_requests: tuple[StoreMessage, ...]
     """The drains and the size that users had asked for in the job's previous etcd."""
     slurm_job: SlurmJob | None
@@ -342,7 +342,7 @@ class _Node:
         work = self._work
         name = f"controller{work.allocation.node}"
         spec = ProcessSpec(name, (*work.controller, "--name", name))
-        environment = ChainMap(work.facts.variables(), os.environ)
+        environment = ChainMap(work.launch_info.variables(), os.environ)
         keeper = ProcessKeeper(spec, work.run.logs, environment, starts_ahead=True)
         self._controller = self._start(keeper.run())
         return keeper

@@ -54,7 +54,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.elastic.protocol.proofs import ScrutinyChanged
+from everstep.elastic.protocol.proofs import CheckLevelChanged
 from everstep.elastic.protocol.updates import (
     CheckUpdate,
     SettingsChanged,
@@ -84,7 +84,7 @@ _PATHS: Mapping[type[StoreMessage], str] = {
     WarmSpares: "commands/warm-up",
     StorageHolds: "commands/storage",
     RunPairTest: "commands/pair-test",
-    ScrutinyChanged: "commands/scrutiny",
+    CheckLevelChanged: "commands/check_level",
     Stop: "commands/stop",
     StopRequested: "requests/stop",
     DrainRequested: "requests/drain/{0.node}",

@@ -57,7 +57,7 @@ class ChecksReported(msgspec.Struct, frozen=True, tag="ChecksReported", array_li
     """For each check, "on", or a phrase that says where and why it is off."""
 
 
-class Scrutiny(NamedTuple):
+class CheckLevel(NamedTuple):
     """How closely the ranks check their GPUs."""
 
     is_raised: bool = False
@@ -68,10 +68,10 @@ class Scrutiny(NamedTuple):
     """The first step with a recent proof. The checkpoint before it must be kept."""
 
 
-class ScrutinyChanged(msgspec.Struct, frozen=True, tag="ScrutinyChanged", array_like=True):
-    """The order that replaces the `scrutiny` of plan `generation`. Key ``commands/scrutiny``."""
+class CheckLevelChanged(msgspec.Struct, frozen=True, tag="CheckLevelChanged", array_like=True):
+    """Replaces the `check_level` of plan `generation`. Key ``commands/check_level``."""
 
     generation: int
-    scrutiny: Scrutiny
+    check_level: CheckLevel
     at: float
     """The time of the order, by which a rank recognizes a late copy of an earlier one."""

@@ -13,7 +13,7 @@ import msgspec
 
 from everstep.elastic.protocol.gpu_memory import NOTHING, MemoryProfile, Recomputed
 from everstep.elastic.protocol.journal.training import RollbackEntry
-from everstep.elastic.protocol.proofs import Scrutiny
+from everstep.elastic.protocol.proofs import CheckLevel
 from everstep.elastic.protocol.recovery_checks import Check, RecoveryVerdict, StepResult
 from everstep.elastic.protocol.updates import SettingsChanged, Update
 from everstep.health.events import DeviceId
@@ -168,7 +168,7 @@ class RankSetup(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     """The changes to the script's model that `verdicts` cover, such as fewer stages."""
     banned_features: dict[str, str] = msgspec.field(default_factory=dict)
     """The features that are banned for bugs, as `ScriptRaised` names them, with the reasons."""
-    scrutiny: Scrutiny = Scrutiny()
+    check_level: CheckLevel = CheckLevel()
     """How closely the ranks check their GPUs at first."""
     reads_other_copies: bool = False
     """Whether a rank prefers the copy of a shard that it would normally try last."""

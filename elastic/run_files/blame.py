@@ -1,6 +1,6 @@
 """Divides a run's life into stretches, and says who is to blame for the time lost in each. Pure.
 
-A stretch begins with an incident that stops training, or with a turn (`elastic.run_files.turns`).
+A stretch begins with an incident that stops training, or with one of the run's `transitions`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 from everstep.elastic.run_files.incident import KILLED, Incident
 from everstep.elastic.run_files.incident_history import OF_PROCESSES
 from everstep.elastic.run_files.timeline import Period
-from everstep.elastic.run_files.turns import Cause, Turn, TurnKind
+from everstep.elastic.run_files.transitions import Cause, Transition, TransitionKind
 from everstep.health.events import FaultKind
 
 OF_HARDWARE: Final = frozenset(FaultKind) - {*OF_PROCESSES, FaultKind.LOSS_ANOMALY}
@@ -32,7 +32,7 @@ class Stretch(NamedTuple):
 
     start: float
     at: float
-    """The time of its incident or turn, for which the job may have paused earlier."""
+    """The time of its incident or transition, for which the job may have paused earlier."""
     blame: Blame | None
     """Who has caused its pause, or None if that is no loss, as at the run's start and end."""
     gpus: int
@@ -43,17 +43,17 @@ class Stretch(NamedTuple):
 
 
 def stretches(
-    turns: Sequence[Turn], incidents: Sequence[Incident], pauses: Sequence[Period]
+    transitions: Sequence[Transition], incidents: Sequence[Incident], pauses: Sequence[Period]
 ) -> Iterator[Stretch]:
     """Yield a run's stretches in order. It must have had a plan."""
-    judge = _Judge(incidents, turns[0].gpus)
+    judge = _Judge(incidents, transitions[0].gpus)
     numbers = {id(incident): number for number, incident in enumerate(incidents)}
-    # The sort is stable, so an incident precedes a turn of the same time.
-    events: list[Incident | Turn] = [*incidents, *turns]
+    # The sort is stable, so an incident precedes a transition of the same time.
+    events: list[Incident | Transition] = [*incidents, *transitions]
     before = -math.inf
     for event in sorted(events, key=attrgetter("at")):
-        if isinstance(event, Turn):
-            judge.add_turn(event)
+        if isinstance(event, Transition):
+            judge.add_transition(event)
         elif event.stopped_training and before > -math.inf:
             judge.add_incident(numbers[id(event)])
         else:
@@ -74,7 +74,7 @@ def _start_of_pause(pauses: Sequence[Period], at: float) -> float:
 
 
 class _Judge:
-    """Follows a run's incidents and turns. It replaces `missing` and `gone` when they change."""
+    """Follows incidents and transitions. It replaces `missing` and `gone` when they change."""
 
     def __init__(self, incidents: Sequence[Incident], gpus: int) -> None:
         self.blame: Blame | None = None
@@ -82,7 +82,7 @@ class _Judge:
         self.missing: Mapping[Blame, float] = {}
         self.gone: Mapping[Blame, int] = {}
         self._incidents = incidents
-        self._last = Turn(-math.inf, TurnKind.RELAUNCH)
+        self._last = Transition(-math.inf, TransitionKind.RELAUNCH)
         self._awaits_response = False
         self._warning: Blame | None = None
 
@@ -96,21 +96,21 @@ class _Judge:
         if self._incidents[number].kind in OF_HARDWARE:
             self._warning = Blame(Cause.FAILURES, number)
 
-    def add_turn(self, turn: Turn) -> None:
-        match turn.kind:
-            case TurnKind.PLAN if self._last.kind is TurnKind.RELAUNCH:
-                self._begin_launch(turn)
-            case TurnKind.PLAN:
-                self.blame = blame = self._blame_for_plan(turn)
-                self._share_missing(turn, blame)
-                self._resize(turn.gpus, blame)
-            case TurnKind.RELAUNCH:
+    def add_transition(self, transition: Transition) -> None:
+        match transition.kind:
+            case TransitionKind.PLAN if self._last.kind is TransitionKind.RELAUNCH:
+                self._begin_launch(transition)
+            case TransitionKind.PLAN:
+                self.blame = blame = self._blame_for_plan(transition)
+                self._share_missing(transition, blame)
+                self._resize(transition.gpus, blame)
+            case TransitionKind.RELAUNCH:
                 # Only its user launches a run again that has completed.
                 self.blame = self.blame or Blame(Cause.OWN_CHANGES)
             case _:
-                self.blame = self._blame_for_end(turn)
+                self.blame = self._blame_for_end(transition)
                 self.missing, self.gone = {}, {}
-        self._last = turn
+        self._last = transition
         self._awaits_response = False
         self._warning = None
 
@@ -122,13 +122,13 @@ class _Judge:
         is_over = incident.seconds is not None and incident.at + incident.seconds <= at
         return self._awaits_response or not is_over
 
-    def _blame_for_end(self, turn: Turn) -> Blame | None:
-        if turn.cause is Cause.FAILURES and self._is_recovering(turn.at):
+    def _blame_for_end(self, transition: Transition) -> Blame | None:
+        if transition.cause is Cause.FAILURES and self._is_recovering(transition.at):
             return self.blame
         # A job that has found a plan does not leave for lack of GPUs, but because its time is up.
-        if turn.cause is Cause.QUEUE and self._lacks_plan():
+        if transition.cause is Cause.QUEUE and self._lacks_plan():
             return self.blame
-        return Blame(turn.cause) if turn.cause else None
+        return Blame(transition.cause) if transition.cause else None
 
     def _lacks_plan(self) -> bool:
         """Return whether no plan has followed the latest failure of the incident with the blame."""
@@ -137,20 +137,20 @@ class _Judge:
         incident = self._incidents[self.blame.incident]
         return incident.stopped_training and (incident.failed_at or 0.0) > self._last.at
 
-    def _blame_for_plan(self, turn: Turn) -> Blame:
+    def _blame_for_plan(self, transition: Transition) -> Blame:
         if self.blame and self._awaits_response:
             return self.blame
-        if turn.cause is Cause.OWN_CHANGES or self._last.is_reverted:
+        if transition.cause is Cause.OWN_CHANGES or self._last.is_reverted:
             return Blame(Cause.OWN_CHANGES)
-        if self.blame and self._is_recovering(turn.at):
+        if self.blame and self._is_recovering(transition.at):
             return self.blame
         # The pause in which GPUs return is part of what their loss has cost.
-        if self.gone and turn.gpus > self.gpus:
+        if self.gone and transition.gpus > self.gpus:
             return next(iter(self.gone))
-        if self.missing and turn.missing < self._last.missing:
-            return self._largest(self._returned(turn) or self.missing)
-        if turn.cause:
-            return Blame(turn.cause)
+        if self.missing and transition.missing < self._last.missing:
+            return self._largest(self._returned(transition) or self.missing)
+        if transition.cause:
+            return Blame(transition.cause)
         if self._warning is None and self.missing:
             return self._largest(self.missing)
         return self._warning or Blame(Cause.FAILURES)
@@ -158,9 +158,9 @@ class _Judge:
     def _largest(self, among: Iterable[Blame]) -> Blame:
         return max(among, key=self.missing.__getitem__)
 
-    def _returned(self, turn: Turn) -> list[Blame]:
+    def _returned(self, transition: Transition) -> list[Blame]:
         """Return the incidents that have cost throughput, and whose nodes are whole again."""
-        lacking = {device.partition("/")[0] for device in turn.lost}
+        lacking = {device.partition("/")[0] for device in transition.lost}
         return [
             blame
             for blame in self.missing
@@ -168,24 +168,28 @@ class _Judge:
             and (self._incidents[blame.incident].device or "").partition("/")[0] not in lacking
         ]
 
-    def _begin_launch(self, turn: Turn) -> None:
-        self.gpus = turn.gpus
-        if turn.missing:
-            cause = Cause.FAILURES if turn.lost else Cause.QUEUE
-            is_known = self.blame and self.blame.incident is not None and turn.lost
-            self.missing = {self.blame if self.blame and is_known else Blame(cause): turn.missing}
+    def _begin_launch(self, transition: Transition) -> None:
+        self.gpus = transition.gpus
+        if transition.missing:
+            cause = Cause.FAILURES if transition.lost else Cause.QUEUE
+            is_known = self.blame and self.blame.incident is not None and transition.lost
+            self.missing = {
+                self.blame if self.blame and is_known else Blame(cause): transition.missing
+            }
 
-    def _share_missing(self, turn: Turn, blame: Blame) -> None:
-        """Blame a loss of throughput on this turn, and credit a gain to the GPUs that returned."""
+    def _share_missing(self, transition: Transition, blame: Blame) -> None:
+        """Blame a loss of throughput on this transition, and credit a gain to returned GPUs."""
         shares = dict(self.missing)
-        if turn.missing <= self._last.missing:
-            returned = self._returned(turn)
+        if transition.missing <= self._last.missing:
+            returned = self._returned(transition)
             if self._awaits_response or len(returned) < len(shares):
                 shares = {other: it for other, it in shares.items() if other not in returned}
         known = sum(shares.values())
-        if turn.missing > known and (self._awaits_response or turn.missing > self._last.missing):
-            shares[blame] = shares.get(blame, 0.0) + turn.missing - known
-        self.missing = shares if turn.missing else {}
+        if transition.missing > known and (
+            self._awaits_response or transition.missing > self._last.missing
+        ):
+            shares[blame] = shares.get(blame, 0.0) + transition.missing - known
+        self.missing = shares if transition.missing else {}
 
     def _resize(self, gpus: int, blame: Blame) -> None:
         added = gpus - self.gpus

@@ -1,4 +1,4 @@
-"""The facts that a resuming job reads from the files of its run directory."""
+"""What a resuming job reads from the files of its run directory."""
 
 from __future__ import annotations
 

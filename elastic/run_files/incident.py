@@ -77,14 +77,14 @@ class Incident(msgspec.Struct, kw_only=True):
         """When and where it happened, and its cause."""
         # What is lost cannot say how far it got, and the controller hears of steps late.
         or_later = " or later" if self.kind in (FaultKind.NODE_LOST, KILLED) else ""
-        facts = (
+        parts = (
             time_of_day(self.at),
             self.fault and f"injected fault {self.fault}",
             self.host and f"host {self.host}",
             self.uuid,
             self.step is not None and step_name(self.step) + or_later,
         )
-        return with_period(f"{', '.join(fact for fact in facts if fact)}: {self.cause}")
+        return with_period(f"{', '.join(part for part in parts if part)}: {self.cause}")
 
     def as_json(self) -> dict[str, Any]:
         """Return the fields, and the whole text as `line`."""

@@ -92,7 +92,7 @@ from everstep.elastic.run_files.save_history import SaveHistory
 from everstep.elastic.run_files.spike_history import SpikeHistory
 from everstep.elastic.run_files.step_seconds import StepSeconds
 from everstep.elastic.run_files.time_breakdown import StepLine, TimeBreakdown, goodput
-from everstep.elastic.run_files.turns import Turns
+from everstep.elastic.run_files.transitions import Transitions
 
 Told = FailureEntry | PlanEntry | ResumedEntry | RestartEntry
 """The journal entries that describe failures and their recoveries."""
@@ -167,7 +167,7 @@ class JobStats:
     proofs: ProofHistory = field(default_factory=ProofHistory)
     saves: SaveHistory = field(default_factory=SaveHistory)
     history: IncidentHistory = field(default_factory=partial(IncidentHistory, keeps_all=True))
-    turns: Turns = field(default_factory=Turns)
+    transitions: Transitions = field(default_factory=Transitions)
     plan: PlanEntry | None = None
     """The latest plan."""
     line: StepLine | None = None
@@ -329,7 +329,7 @@ class JobStats:
             self._add_steps((entry,))
             return
         at = entry.at
-        self.turns.add(entry, self.last_at)
+        self.transitions.add(entry, self.last_at)
         self.last_at = max(self.last_at, at)
         if isinstance(entry, TrainedNotice):
             self._trained = entry
@@ -572,7 +572,7 @@ class JobStats:
         if self.replicas == self._first_replicas:
             self.has_spares = self.workers > len(self.members)
         uuids = {device: getattr(cause, "gpu", None) or None for device, cause in self.lost.items()}
-        self.turns.add_plan(plan, len(self.members), self.workers, uuids)
+        self.transitions.add_plan(plan, len(self.members), self.workers, uuids)
 
     def _add_steps(self, lines: Sequence[StepLine]) -> None:
         self.line = lines[-1]

@@ -218,7 +218,7 @@ class Recorder:
                 for fault in sorted(set(self._faults) - self._injected):
                     self.add_entry(at, FaultNotInjectedEntry(fault=fault))
                 entry = FinishEntry(outcome=outcome, reason=reason, stopped_by=stopped_by)
-                if relaunch is not None and relaunch.facts:
+                if relaunch is not None and relaunch.derived:
                     entry = msgspec.structs.replace(entry, unconfirmed=True)
                 self.add_entry(at, entry)
             case AgentRecord():

@@ -20,7 +20,7 @@ from everstep.elastic.run_files.incident import KILLED, Incident
 from everstep.elastic.run_files.job_stats import JobStats
 from everstep.elastic.run_files.last_hour import HOUR
 from everstep.elastic.run_files.timeline import Period
-from everstep.elastic.run_files.turns import Cause, Turn, TurnKind
+from everstep.elastic.run_files.transitions import Cause, Transition, TransitionKind
 
 ABANDONED_SECONDS: Final = 24 * HOUR
 """The time after which a run that has ended stops losing time, unless it is launched again."""
@@ -44,14 +44,14 @@ class LostTime(NamedTuple):
 
 def lost_time(stats: JobStats, since: float, now: float, *, is_silent: bool) -> LostTime:
     """Return what a run has lost between two Unix times. A silent job counts as killed."""
-    turns = list(stats.turns.all)
+    transitions = list(stats.transitions.all)
     incidents = stats.history.incidents
-    if turns and is_silent:
+    if transitions and is_silent:
         # The journal has the kill only once the run is launched again.
         kill = Incident(at=stats.last_at, kind=KILLED, cause="the job has stopped reporting")
         incidents = [*incidents, kill]
-        turns.append(Turn(stats.last_at, TurnKind.VANISH, Cause.FAILURES))
-    lost = _by_blame(stats, turns, incidents, Period(since, now)) if turns else {}
+        transitions.append(Transition(stats.last_at, TransitionKind.VANISH, Cause.FAILURES))
+    lost = _by_blame(stats, transitions, incidents, Period(since, now)) if transitions else {}
     by_cause = dict.fromkeys(Cause, 0.0)
     for blame, hours in lost.items():
         by_cause[blame.cause] += hours
@@ -59,24 +59,31 @@ def lost_time(stats: JobStats, since: float, now: float, *, is_silent: bool) -> 
     for number, incident in enumerate(incidents):
         hours = lost.get(Blame(Cause.FAILURES, number), 0.0)
         if hours or max(incident.at, incident.failed_at or 0.0) >= since:
-            index = bisect_left(turns, incident.at, key=attrgetter("at"))
-            costs.append(IncidentCost(incident, hours, turns[index].lost if turns[index:] else {}))
+            index = bisect_left(transitions, incident.at, key=attrgetter("at"))
+            costs.append(
+                IncidentCost(
+                    incident, hours, transitions[index].lost if transitions[index:] else {}
+                )
+            )
     return LostTime(by_cause, costs)
 
 
 def _by_blame(
-    stats: JobStats, turns: Sequence[Turn], incidents: Sequence[Incident], window: Period
+    stats: JobStats,
+    transitions: Sequence[Transition],
+    incidents: Sequence[Incident],
+    window: Period,
 ) -> dict[Blame, float]:
     timeline = stats.time_breakdown.timeline
-    if turns[-1].kind is not TurnKind.PLAN:
-        window = Period(window.start, min(window.end, turns[-1].at + ABANDONED_SECONDS))
+    if transitions[-1].kind is not TransitionKind.PLAN:
+        window = Period(window.start, min(window.end, transitions[-1].at + ABANDONED_SECONDS))
     pauses = stats.time_breakdown.pauses(window.end)
-    ledger = _Ledger(list(stretches(turns, incidents, pauses)), window)
-    for period in (*pauses, *_stops(turns, incidents, window.end)):
+    ledger = _Ledger(list(stretches(transitions, incidents, pauses)), window)
+    for period in (*pauses, *_stops(transitions, incidents, window.end)):
         for stretch, seconds in ledger.take(period):
             ledger.charge(stretch.blame, stretch.gpus * seconds)
     for period in timeline.discarded:
-        is_own = period.end in stats.turns.rollbacks_by_user
+        is_own = period.end in stats.transitions.rollbacks_by_user
         blame = Blame(Cause.OWN_CHANGES) if is_own else ledger.at(period.end).blame
         for stretch, seconds in ledger.take(period):
             ledger.charge(blame, stretch.gpus * seconds)
@@ -96,18 +103,23 @@ def _by_blame(
     return ledger.gpu_hours
 
 
-def _stops(turns: Sequence[Turn], incidents: Sequence[Incident], now: float) -> Iterator[Period]:
+def _stops(
+    transitions: Sequence[Transition], incidents: Sequence[Incident], now: float
+) -> Iterator[Period]:
     """Yield the pauses that the time breakdown may lack: the present one, and any without hooks."""
-    for turn, following in pairwise(turns):
-        if turn.kind is not TurnKind.PLAN:
-            yield Period(turn.at, following.at)
+    for transition, following in pairwise(transitions):
+        if transition.kind is not TransitionKind.PLAN:
+            yield Period(transition.at, following.at)
     # A user who has stopped a run may never want it back.
-    if turns[-1].kind is not TurnKind.PLAN and turns[-1].cause is not Cause.OWN_CHANGES:
-        yield Period(turns[-1].at, now)
+    if (
+        transitions[-1].kind is not TransitionKind.PLAN
+        and transitions[-1].cause is not Cause.OWN_CHANGES
+    ):
+        yield Period(transitions[-1].at, now)
     for incident in incidents:
         if not incident.has_seen_step:
             # Only a crash loop is open again after a start of the command.
-            end = turns[-1].at if incident.seconds is None else incident.at + incident.seconds
+            end = transitions[-1].at if incident.seconds is None else incident.at + incident.seconds
             yield Period(incident.at, end)
 
 
@@ -126,7 +138,7 @@ class _Ledger:
         return self._stretches[max(0, bisect_right(self._starts, time) - 1)]
 
     def after(self, work: Period) -> Stretch:
-        """Return the stretch whose incident or turn has interrupted some work."""
+        """Return the stretch whose incident or transition has interrupted some work."""
         index = bisect_right(self._starts, (work.start + work.end) / 2)
         return self._stretches[min(index, len(self._stretches) - 1)]
 

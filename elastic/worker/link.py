@@ -41,7 +41,7 @@ from everstep.elastic.protocol.messages import (
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.elastic.protocol.proofs import ScrutinyChanged
+from everstep.elastic.protocol.proofs import CheckLevelChanged
 from everstep.elastic.protocol.updates import CheckUpdate, SettingsChanged
 from everstep.elastic.run_files.redaction import with_redacted_errors
 
@@ -56,7 +56,7 @@ Received = (
     | FaultFiredNotice
     | NewFault
     | HealRequested
-    | ScrutinyChanged
+    | CheckLevelChanged
     | SettingsChanged
 )
 """The messages from the agent, after incremental plan changes have been turned into complete plans.

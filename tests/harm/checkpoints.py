@@ -1,6 +1,6 @@
 """Follows the checkpoints and trackers in one folder while a job changes them.
 
-A look that comes late may miss a harm, but must never invent one. So looks only collect facts, and
+A look that comes late may miss a harm, but must never invent one. So looks only collect data, and
 these are judged at the end, when the journal has caught up.
 """
 

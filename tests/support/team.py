@@ -44,19 +44,19 @@ class User:
 
 @contextmanager
 def team():
-    """Yield a folder that is set up as the manual says, two users of its group, and a stranger."""
+    """Yield a folder that is set up as the manual says, two users of its group, and an outsider."""
     group = pwd.getpwnam("nobody").pw_gid
     accounts = [it for it in pwd.getpwall() if it.pw_uid]
     members = [it for it in accounts if it.pw_gid == group][-2:]
     if os.geteuid() or len(members) < 2:
         pytest.skip("needs root, and two accounts in the group of nobody")
-    stranger = next(it for it in accounts if group not in os.getgrouplist(it.pw_name, it.pw_gid))
+    outsider = next(it for it in accounts if group not in os.getgrouplist(it.pw_name, it.pw_gid))
     # Other users may not enter pytest's folders.
     with tempfile.TemporaryDirectory(dir="/tmp") as name:
         root = Path(name)
         root.chmod(0o755)
         users = [
-            User(it.pw_name, it.pw_uid, it.pw_gid, root / it.pw_name) for it in (*members, stranger)
+            User(it.pw_name, it.pw_uid, it.pw_gid, root / it.pw_name) for it in (*members, outsider)
         ]
         for user in users:
             user.home.mkdir(0o700)

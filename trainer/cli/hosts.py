@@ -81,7 +81,7 @@ def controller(
     When the job ends, the exit code is that of `everstep run`. A controller that is stopped earlier
     exits with 0.
     """
-    from everstep.elastic.allocation.launch_facts import VARIABLE
+    from everstep.elastic.allocation.launch_info import VARIABLE
     from everstep.elastic.launch.kube_etcd import watching_etcd_pods
     from everstep.trainer.launch.reading.ahead import load_ahead
     from everstep.trainer.launch.starting.roles import read_job_file, run_controller

@@ -40,7 +40,7 @@ _CHOSEN_IN_MEGATRON: Final = (
 """The user's settings in the section `megatron`. The others record what a read has found."""
 
 
-def is_fact(name: str) -> bool:
+def is_derived(name: str) -> bool:
     """Return whether everstep fills in this setting. A list's entries count as the list."""
     name = name.partition("[]")[0]
     section, _, key = name.partition(".")

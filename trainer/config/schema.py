@@ -16,7 +16,7 @@ from itertools import groupby
 from typing import Any, Final
 
 from everstep.elastic.config.manual import MANUAL
-from everstep.trainer.config.from_flags import is_fact
+from everstep.trainer.config.from_flags import is_derived
 from everstep.trainer.config.run import RunConfig
 
 Schema = Mapping[str, Any]
@@ -112,12 +112,12 @@ def describe_common(width: int | None) -> str:
 
 def describe_all(width: int | None) -> str:
     """List the settings with default, meaning and bounds, one per line or wrapped to `width`."""
-    chosen = [setting for setting in with_entries() if not is_fact(setting.name)]
+    chosen = [setting for setting in with_entries() if not is_derived(setting.name)]
     parts = {
         topic: [setting for setting in chosen if setting.name.partition(".")[0] in sections]
         for topic, sections in TOPICS.items()
     }
-    parts[RECORDED] = [setting for setting in with_entries() if is_fact(setting.name)]
+    parts[RECORDED] = [setting for setting in with_entries() if is_derived(setting.name)]
     blocks = (
         "\n".join([f"# {title}", *(line for each in part for line in _lines(each, width))])
         for title, part in parts.items()

@@ -74,7 +74,7 @@ def files_of(indexes: Iterable[Any]) -> dict[int, Path]:
 def build(call: Call) -> Any:
     dataset = call.arguments["self"]
     config = dataset.config
-    # With these options the user vouches for the cache, and Megatron builds nothing.
+    # With these options the user guarantees the cache, and Megatron builds nothing.
     is_trusted = any(
         getattr(config, it, False) for it in ("fast_cache_load", "defer_npy_index_mmap")
     )

@@ -27,7 +27,7 @@ from everstep.elastic.planning.explain import few
 from everstep.elastic.protocol.bans import REPORT_BUG
 from everstep.ntp.common.without_triton import tolerate_missing_triton
 from everstep.trainer.adapter import features
-from everstep.trainer.adapter.facts import absolute_path, facts_of
+from everstep.trainer.adapter.derivation import absolute_path, derive_settings
 from everstep.trainer.adapter.mimo.feature import MIMO
 from everstep.trainer.adapter.mimo.reading import Grids
 from everstep.trainer.adapter.own_bugs import bug_in
@@ -255,8 +255,8 @@ def _flags(
             "state in files of its own, snapshots need everstep.register_state "
             f"({MANUAL}/forks.md)."
         )
-    facts = facts_of(args, grids, script, execs=execs, torch_lacks=what_torch_lacks())
-    notes += facts.notes
+    derived = derive_settings(args, grids, script, execs=execs, torch_lacks=what_torch_lacks())
+    notes += derived.notes
     notes += delayed_scaling.checkpoint_warnings(args)
     if _lacks_saver(args):
         # That package has a bound on torch, for which pip would replace an older one.
@@ -278,7 +278,7 @@ def _flags(
     path = tuple(map(str, sys.path))
     start = code_archive.Start(found.variables, execs)
     return Flags(
-        facts.settings, notes, (), path, missing, imports, start=start, supplied=found.supplied
+        derived.settings, notes, (), path, missing, imports, start=start, supplied=found.supplied
     )
 
 

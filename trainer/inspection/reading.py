@@ -28,7 +28,7 @@ from everstep.elastic.run_files.redaction import redacted
 from everstep.health.formatting import gist
 from everstep.trainer.adapter import features
 from everstep.trainer.adapter.config_only import CONFIG_ONLY
-from everstep.trainer.adapter.facts import ranks_together
+from everstep.trainer.adapter.derivation import ranks_together
 from everstep.trainer.adapter.final_flags import FinalFlags
 from everstep.trainer.adapter.mimo.feature import FINDING_GRIDS
 from everstep.trainer.adapter.own_bugs import bug_in

@@ -170,7 +170,7 @@ def _flags_of_same_code(script: Script, config: RunConfig, first: CodeSnapshot) 
 
 
 def _flags(script: Script, config: RunConfig) -> Flags:
-    # A running job cannot be launched again, so an update has no other source of facts.
+    # A running job cannot be launched again, so only a read can derive its settings.
     with patch.dict(os.environ, {MAY_CREATE_FILES: "1"}):
         return keeping_save(script, read_flags(script), config.checkpoint.location)
 

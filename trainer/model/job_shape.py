@@ -96,7 +96,7 @@ def job_shape(config: RunConfig) -> JobShape:
 
 def is_deterministic(config: RunConfig) -> bool:
     """Return whether the job would rather wait than change its last bits."""
-    # A job file may have gained the flag after its facts were written.
+    # A job file may have gained the flag after its derived settings were written.
     return config.megatron.deterministic or "--deterministic-mode" in config.script.arguments
 
 

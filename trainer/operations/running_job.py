@@ -121,7 +121,7 @@ class RunningJob:
         is_alone = parallel.tensor * parallel.pipeline * config.megatron.replicas_together == 1
         is_launched = config.store.kind == "etcd" and (self.run_dir / LOCK).exists()
         has_store = is_launched and not config.store.endpoints
-        facts = {
+        conditions = {
             "nodes": bool(self.dispensable_nodes()),
             "reruns": is_alone and not config.megatron.modules,
             "saves": config.checkpoint.is_on,
@@ -129,7 +129,7 @@ class RunningJob:
             "store": has_store,
             "network": has_store and config.faults.partitions,
         }
-        return {name for name, holds in facts.items() if holds}
+        return {name for name, holds in conditions.items() if holds}
 
     def dispensable_nodes(self) -> list[int]:
         """Return the active nodes if there are several, as each one's snapshots have a copy."""

@@ -15,7 +15,7 @@ from everstep.trainer.rank.recovery_check import RecoveryCheck
 from everstep.trainer.votes.step_end import (
     EXIT,
     ORDERS,
-    Facts,
+    Conditions,
     StepEnd,
     Then,
     decide_step_end,
@@ -67,7 +67,7 @@ class BetweenSteps:
         return Then.TRAIN
 
     def _decide(self, step: int, is_last: bool) -> StepEnd:
-        """Count the pending vote, gather the other facts, and return what follows from them.
+        """Count the pending vote, gather the other conditions, and return what follows from them.
 
         Before a pause, this commits the pending snapshot, because the pause depends on how it ends.
         """
@@ -81,7 +81,7 @@ class BetweenSteps:
         wants_snapshots = schedule.is_on or self._saves.postpones_early_save
         if wants_snapshots and schedule.has_begun and not is_last:
             self._saves.save_early_if_wanted(step)
-        facts = Facts(
+        conditions = Conditions(
             agreed=agreed,
             is_last=is_last,
             can_save=self._assignment.config.checkpoint.is_on,
@@ -90,17 +90,17 @@ class BetweenSteps:
             doubts_snapshots=self._check.doubts_snapshots,
             may_repeat_step=self._check.may_repeat_last_step,
         )
-        end = decide_step_end(facts)
+        end = decide_step_end(conditions)
         if not end.told_to_stop:
             return end
-        # Two facts take votes to settle, and matter only to ranks that are about to stop.
+        # Two conditions take votes to settle, and matter only to ranks that are about to stop.
         if self._saves.awaits_own_files(step):
-            facts = facts._replace(awaits_own_files=True)
+            conditions = conditions._replace(awaits_own_files=True)
         elif end.then is Then.PAUSE:
             # Either may turn snapshots off, and the pause then needs a checkpoint.
             committer.commit_pending()
             schedule.use_freed_memory()
-        return decide_step_end(facts._replace(takes_snapshots=schedule.is_on))
+        return decide_step_end(conditions._replace(takes_snapshots=schedule.is_on))
 
     def _pause(self, end: StepEnd) -> NoReturn:
         """Leave the newest step to the next plan, and then leave the script."""

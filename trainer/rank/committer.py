@@ -240,8 +240,8 @@ class Committer:
         # An optimizer may stay without state, as on a rank whose shards are empty.
         return not self.has_updated and self.state.optimizer.awaits_first_update
 
-    def vouch_for_save(self, step: int) -> None:
-        """Wait until all ranks have vouched for the state (`soundness`) and seen its loss."""
+    def confirm_before_save(self, step: int) -> None:
+        """Wait until all ranks have confirmed the state (`soundness`) and seen its loss."""
         self.exchange_metrics("sound")
         self.numerics.share_proofs()
         if self.schedule.snapshots is not None and self.can_read_state:

@@ -1,9 +1,9 @@
-"""Has rank 0 confirm the facts that its job was launched with, at the place where a read stops.
+"""Has rank 0 confirm its job's derived settings, at the place where a read stops.
 
 The other ranks need not wait for the result: without rank 0, they get past none of the collectives
 in Megatron's initialization, and so load and save nothing.
 
-If the facts differ, the job is launched again with rank 0's. If they differ once more, a new run is
+If they differ, the job is launched again with rank 0's. If they differ once more, a new run is
 launched without hooks, and one that resumes recovers from checkpoints. A requeue with the same
 command keeps the correction, except that a complete job file under `everstep agent --node` or the
 Helm chart is corrected anew each time. On fewer GPUs, the batch and the run's length are not
@@ -22,13 +22,13 @@ from everstep.elastic.protocol.messages import Relaunch, ScriptRaised
 from everstep.elastic.run_files.output import say
 from everstep.elastic.worker.link import AgentLink
 from everstep.trainer.adapter import features
-from everstep.trainer.adapter.facts import facts_of
+from everstep.trainer.adapter.derivation import derive_settings
 from everstep.trainer.adapter.final_flags import FinalFlags
 from everstep.trainer.adapter.mimo.reading import Grids
 from everstep.trainer.base.assignment import RankContext
 from everstep.trainer.base.interruption import Interruption
 from everstep.trainer.config.checkpoint_flags import FLAGS, Treatment
-from everstep.trainer.config.facts import Sections
+from everstep.trainer.config.derived_settings import Sections
 from everstep.trainer.config.megatron import LoadConfig, is_same_folder, reason_in
 from everstep.trainer.config.versions import untested_megatron
 from everstep.trainer.features.in_place.communicators.c10d import what_torch_lacks
@@ -45,13 +45,13 @@ _LOADING: Final = (
 )
 
 
-def confirm_facts(
+def confirm_settings(
     assignment: RankContext,
     link: AgentLink,
     interruption: Interruption,
     do_without_snapshots: Callable[[str], None],
 ) -> None:
-    """Attach the hooks that confirm the facts. Rank 0 calls this until its command has trained."""
+    """Attach the hooks that confirm the settings. Rank 0 does so until its command has trained."""
     plan = assignment.megatron
     megatron = assignment.config.megatron
     # Bridge builds its grids later, and on fewer GPUs they are of everstep's making.
@@ -104,8 +104,10 @@ class _Confirmation:
             say(notice)
         try:
             why_no_hooks = features.why_no_hooks() if self._start.is_guessed else ""
-            facts = self._comparison.settled(self._facts(args))
-            differences = ", and ".join(self._comparison.differences(facts, self._in_load(facts)))
+            derived = self._comparison.settled(self._derive(args))
+            differences = ", and ".join(
+                self._comparison.differences(derived, self._in_load(derived))
+            )
         except Exception as error:
             say(f"WARNING: The ranks cannot confirm the job's settings: {error!r}")
             return
@@ -117,12 +119,14 @@ class _Confirmation:
                 "choose the same ones each time, and start it with another argument or --run-dir"
             )
         elif differences:
-            self._relaunch(Relaunch(f"its ranks have found that {differences}", json.dumps(facts)))
-        elif why := reason_in(facts, "snapshots"):
+            self._relaunch(
+                Relaunch(f"its ranks have found that {differences}", json.dumps(derived))
+            )
+        elif why := reason_in(derived, "snapshots"):
             self._do_without_snapshots(why)
 
-    def _facts(self, args: Namespace) -> Sections:
-        """Derive the facts from the flags as they would be without this plan."""
+    def _derive(self, args: Namespace) -> Sections:
+        """Derive the settings from the flags as they would be without this plan."""
         config = self._assignment.config
         edited = [*_LOADING] if self._comparison.resumes else []
         if config.megatron.bridge:
@@ -135,16 +139,16 @@ class _Confirmation:
         args.world_size = config.parallel.devices
         script = config.script.called
         assert script is not None
-        facts = facts_of(
+        derived = derive_settings(
             args, self._grids, script, execs=self._start.execs, torch_lacks=what_torch_lacks()
         )
-        return facts.settings
+        return derived.settings
 
-    def _in_load(self, facts: Sections) -> int | None:
+    def _in_load(self, derived: Sections) -> int | None:
         # A run that resumes does not need its --load, and the load itself reports an outage.
         if not self._comparison.resumes:
             with suppress(OSError):
-                return LoadConfig.model_validate(facts["megatron"]["load"]).offered_iteration()
+                return LoadConfig.model_validate(derived["megatron"]["load"]).offered_iteration()
         return None
 
     def _lower_level(self, why: str) -> None:

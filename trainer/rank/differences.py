@@ -1,4 +1,4 @@
-"""Compares the facts that a job was launched with, its *hint*, with those that rank 0 derives.
+"""Compares the settings that a job was launched with, its *hint*, with those that rank 0 derives.
 
 A difference launches the job again, so whatever may differ in a sound start must not count.
 """
@@ -14,7 +14,7 @@ from typing import Any, Final
 from everstep.elastic.checkpoint.megatron_tracker import TRACKER
 from everstep.elastic.checkpoint.paths import path_of
 from everstep.trainer.config.checkpoint_flags import SAVE, TRAINS_NOTHING, load_flags
-from everstep.trainer.config.facts import Sections, facts_in
+from everstep.trainer.config.derived_settings import Sections, derived_in
 from everstep.trainer.config.from_flags import FROM_FLAGS
 from everstep.trainer.config.megatron import LoadConfig, MegatronConfig, is_same_folder, reason_in
 from everstep.trainer.config.run import RunConfig
@@ -49,13 +49,13 @@ class Comparison:
         is_old = self.hint.megatron.facts_from == "earlier_ranks"
         return is_old or (self.is_guessed and not self.is_second)
 
-    def settled(self, facts: Sections) -> Sections:
-        """Return the ranks' facts, with the hint's --save and loading flags where these hold."""
-        checkpoint = dict(facts["checkpoint"])
-        load = dict(facts["megatron"].get("load", {}))
+    def settled(self, derived: Sections) -> Sections:
+        """Return the ranks' settings, with the hint's --save and loading flags where these hold."""
+        checkpoint = dict(derived["checkpoint"])
+        load = dict(derived["megatron"].get("load", {}))
         real = checkpoint.get("location")
         hinted = self.hint.checkpoint.location
-        if real and self.hint.checkpoint.is_on and self._keeps_save(real, facts):
+        if real and self.hint.checkpoint.is_on and self._keeps_save(real, derived):
             checkpoint["location"] = hinted
             for name in load.keys() & {"folder", "non_persistent"}:
                 if Path(load[name]).is_relative_to(real):
@@ -63,19 +63,22 @@ class Comparison:
         if self.resumes and not self._is_unread:
             # The read has seen what the script makes of these flags when no plan edits them.
             load = value_of(self.hint, "megatron.load")
-        facts = facts | {"checkpoint": checkpoint, "megatron": facts["megatron"] | {"load": load}}
+        derived = derived | {
+            "checkpoint": checkpoint,
+            "megatron": derived["megatron"] | {"load": load},
+        }
         if not self.is_full_size:
-            facts["train"] = facts_in(self.hint.model_dump(mode="json"))["train"]
-            facts["megatron"]["cuda_graphs"] = value_of(self.hint, "megatron.cuda_graphs")
-        return facts
+            derived["train"] = derived_in(self.hint.model_dump(mode="json"))["train"]
+            derived["megatron"]["cuda_graphs"] = value_of(self.hint, "megatron.cuda_graphs")
+        return derived
 
-    def _keeps_save(self, real: str, facts: Sections) -> bool:
+    def _keeps_save(self, real: str, derived: Sections) -> bool:
         """Return whether the job keeps its --save, because the script names a new one each time."""
         if self.is_second or (self.resumes and not self._is_unread):
             return True
         values = (word.rpartition("=")[2] for word in self.hint.script.arguments)
         is_given = any(path_of(value).absolute() == path_of(real) for value in values)
-        is_misread = not self.resumes and any(self._of_sizes(facts))
+        is_misread = not self.resumes and any(self._of_sizes(derived))
         hinted = self.hint.checkpoint.location
         # A read has run the same script in the same environment. An older hint may be that of
         # another experiment.
@@ -84,19 +87,19 @@ class Comparison:
             return False
         return not path_of(real, TRACKER).exists()
 
-    def differences(self, facts: Sections, in_load: int | None) -> list[str]:
-        """Describe where `settled` facts contradict the hint. --load has iteration `in_load`."""
-        if reason_in(facts, "snapshots") == TRAINS_NOTHING:
+    def differences(self, derived: Sections, in_load: int | None) -> list[str]:
+        """Describe where `settled` values contradict the hint. --load has iteration `in_load`."""
+        if reason_in(derived, "snapshots") == TRAINS_NOTHING:
             # Such a job has nothing to protect, and older job files do not even say what it is.
             return [TRAINS_NOTHING] if self._is_unread and self.hint.checkpoint.is_on else []
-        megatron = MegatronConfig.model_validate(facts["megatron"])
+        megatron = MegatronConfig.model_validate(derived["megatron"])
         found = [
-            *self._of_sizes(facts),
-            *self._of_files(facts["checkpoint"].get("location"), megatron.load, in_load),
+            *self._of_sizes(derived),
+            *self._of_files(derived["checkpoint"].get("location"), megatron.load, in_load),
         ]
         return [*found, *self._new_limits(megatron)] if self.is_full_size else found
 
-    def _of_sizes(self, facts: Sections) -> Iterator[str]:
+    def _of_sizes(self, derived: Sections) -> Iterator[str]:
         for name in FROM_FLAGS if self.is_full_size else _LAYOUT:
             # Megatron saves at its own interval, so that is not worth a level.
             is_harmless = self.is_second and name == "checkpoint.every_steps"
@@ -104,7 +107,7 @@ class Comparison:
                 continue
             section, setting = name.split(".")
             default = type(getattr(self.hint, section)).model_fields[setting].default
-            real = facts[section].get(setting, default)
+            real = derived[section].get(setting, default)
             hinted = value_of(self.hint, name)
             if real != hinted and (real or hinted):
                 yield _difference(name, real, hinted)

@@ -61,7 +61,7 @@ from everstep.trainer.features.steps.phases import Phases
 from everstep.trainer.features.steps.skips import Skips
 from everstep.trainer.hooks import hooks, library
 from everstep.trainer.hooks.bridge.library import Bridge, BridgeMimo
-from everstep.trainer.rank.confirmation import confirm_facts
+from everstep.trainer.rank.confirmation import confirm_settings
 from everstep.trainer.rank.exit_watch import ExitWatch
 from everstep.trainer.rank.global_batch import batch_plan, divide_global_batch
 from everstep.trainer.rank.later_training import TRAINS_AGAIN, LaterTraining
@@ -194,7 +194,7 @@ class _InFullReplica(Generation):
         self._later = LaterTraining(assignment, link, watch, self._end_first_call)
         self._exit_watch = ExitWatch(assignment, link, self._interruption)
         if baseline.is_new:
-            confirm_facts(assignment, link, self._interruption, steps.do_without_snapshots)
+            confirm_settings(assignment, link, self._interruption, steps.do_without_snapshots)
         hooks.attach(AfterTraining(steps.report_last_save))
         if assignment.plan.resume_step >= assignment.config.train.steps:
             # Only the script's work after training is left.

@@ -38,7 +38,7 @@ class World:
         """Open another connection to the full replicas' TCPStore, which guests also use."""
         return self._join(store_key(self._assignment, of_full_replicas=True))
 
-    def votes(self, vouching: Callable[[], Callable[[], object]]) -> Votes:
+    def votes(self, confirming: Callable[[], Callable[[], object]]) -> Votes:
         """Return this rank's part in the votes of its world."""
         assignment = self._assignment
         store = self.store
@@ -48,7 +48,7 @@ class World:
         world = assignment.world
         nodes = sorted({member.device.node for member in world})
         node = Node(store, len(assignment.ranks_on_node), nodes.index(assignment.node), len(nodes))
-        return Votes(self.store, rank, len(world), vouching, node if len(nodes) > 1 else None)
+        return Votes(self.store, rank, len(world), confirming, node if len(nodes) > 1 else None)
 
     def _join(self, key: str, *, is_local: bool = False) -> SignedStore:
         assignment = self._assignment

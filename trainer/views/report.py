@@ -383,14 +383,14 @@ def _protection(status: JobStatus) -> str:
         copies, status.snapshot_interval, status.why_no_snapshots, status.snapshot_interval_cause
     )
     why = status.why_no_guests
-    facts = {
+    notes = {
         "Level of protection": protection_of(status),
         "No guests (replicas at reduced TP)": no_guests(why) if why else "",
         "Snapshots": snapshots,
         "Snapshot cost": snapshot_cost_of(status),
     }
     return "".join(
-        f"<p>{name}: {escape(with_period(fact))}</p>" for name, fact in facts.items() if fact
+        f"<p>{name}: {escape(with_period(note))}</p>" for name, note in notes.items() if note
     )
 
 

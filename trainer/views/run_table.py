@@ -23,7 +23,7 @@ from everstep.elastic.run_files.lost_time import IncidentCost, lost_time
 from everstep.elastic.run_files.not_started import why_not_started
 from everstep.elastic.run_files.redaction import without_secrets
 from everstep.elastic.run_files.run_dir import JOURNAL, STEPS
-from everstep.elastic.run_files.turns import Cause
+from everstep.elastic.run_files.transitions import Cause
 from everstep.health.events import FaultKind
 from everstep.trainer.views.run_name import distinct_names, folder_name
 from everstep.trainer.views.status import StatusReader, exit_code

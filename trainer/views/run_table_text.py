@@ -12,7 +12,7 @@ from everstep.elastic.run_files.attention import Urgency
 from everstep.elastic.run_files.incident import time_of_day
 from everstep.elastic.run_files.job_stats import Condition
 from everstep.elastic.run_files.status import RUNNING
-from everstep.elastic.run_files.turns import Cause
+from everstep.elastic.run_files.transitions import Cause
 from everstep.health.formatting import counted, printable, with_period
 from everstep.trainer.views.run_table import Charge, HostRow, RunRow, RunTable, total
 

@@ -2,12 +2,12 @@
 
 An aborted collective ends without an error, and the kernels behind it pass its garbage on, also to
 ranks that have not heard of any failure. So no rank can tell alone whether its results are sound.
-But each is interrupted before it aborts anything, and can therefore vouch for its own part: if its
+But each is interrupted before it aborts anything, and can therefore confirm its own part: if its
 GPU has finished some work before the interruption, none of its aborts has touched that work.
 
-A rank casts a ballot only after it has vouched for all that it launched before. A vote that has a
+A rank casts a ballot only after it has confirmed all that it launched before. A vote that has a
 result thus proves the work of all ranks, and snapshots, saves, step reports and verdicts each wait
-for one. Guests cast no ballots, so for each of their ranks, one voter waits until it has vouched.
+for one. Guests cast no ballots, so for each of their ranks, one voter waits for its confirmation.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ class Soundness:
         voters = assignment.world_size
         self._guests = range(voters + self._rank, len(assignment.plan.placement), voters)
         """The guests' ranks for which this rank waits."""
-        self._unvouched: list[str] = []
+        self._unconfirmed: list[str] = []
         self._guests_steps = 0
 
     def of_launched_work(self) -> Callable[[], None]:
-        """Return a function that waits until this rank can vouch for all it has launched so far.
+        """Return a function that waits until this rank can confirm all it has launched so far.
 
         Another thread may call it. It raises Interrupted if the interruption came first.
         """
         if not self._is_needed:
             return lambda: None
-        keys = self._unvouched
-        self._unvouched = []
-        return partial(self._vouch, torch.cuda.current_device(), marker(), keys)
+        keys = self._unconfirmed
+        self._unconfirmed = []
+        return partial(self._confirm, torch.cuda.current_device(), marker(), keys)
 
-    def vouch_as_guest(self) -> None:
+    def confirm_as_guest(self) -> None:
         """Wait until this guest's newest gradients have left, and tell the voters."""
         if self._is_needed:
             self.of_launched_work()()
@@ -65,9 +65,9 @@ class Soundness:
         """Record that the guests' next gradients are part of the launched work."""
         if self._is_needed:
             self._guests_steps += 1
-            self._unvouched += [_key(self._guests_steps, rank) for rank in self._guests]
+            self._unconfirmed += [_key(self._guests_steps, rank) for rank in self._guests]
 
-    def _vouch(self, gpu: int, launched: torch.cuda.Event, keys: list[str]) -> None:
+    def _confirm(self, gpu: int, launched: torch.cuda.Event, keys: list[str]) -> None:
         use_gpu(gpu)
         launched.synchronize()
         self._interruption.check()

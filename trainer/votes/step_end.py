@@ -1,8 +1,8 @@
 """Decides what the ranks do when a step ends: save, pause, exit or train on. This module is pure.
 
 A request reaches the ranks at different times, so each puts it on its ballot as an *order*, and all
-obey it when they count that vote, one step later. The `Facts` are the same on all ranks, and so is
-the decision. `rank.between_steps` gathers them and acts, and so do the ranks of the simulation.
+obey it when they count that vote, one step later. All ranks have the same `Conditions`, and so
+decide alike. `rank.between_steps` gathers them and acts, and so do the ranks of the simulation.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ STOPS: Final = frozenset({PAUSE, EXIT})
 ORDERS: Final = STOPS | {SAVE}
 
 
-class Facts(NamedTuple):
+class Conditions(NamedTuple):
     """What the ranks know when a step ends."""
 
     agreed: frozenset[str]
@@ -70,34 +70,34 @@ class StepEnd(NamedTuple):
     """Whether a pause commits its snapshot. If not, the one before it stays, for a check."""
 
 
-def decide_step_end(facts: Facts) -> StepEnd:
+def decide_step_end(conditions: Conditions) -> StepEnd:
     """Return what all ranks do now."""
-    orders = _orders_to_obey(facts)
-    then = _what_follows(orders, facts.is_last)
+    orders = _orders_to_obey(conditions)
+    then = _what_follows(orders, conditions.is_last)
     pauses = then is Then.PAUSE
-    can_load_snapshot = facts.takes_snapshots and not facts.doubts_snapshots
+    can_load_snapshot = conditions.takes_snapshots and not conditions.doubts_snapshots
     pauses_on_checkpoint = pauses and not can_load_snapshot
     # Megatron saves the last step after its loop, and would write over a complete checkpoint.
-    is_asked_to_save = SAVE in orders and not facts.is_last
+    is_asked_to_save = SAVE in orders and not conditions.is_last
     wants_checkpoint = is_asked_to_save or EXIT in orders or pauses_on_checkpoint
     return StepEnd(
-        saves=wants_checkpoint and facts.can_save and not facts.has_begun_save,
+        saves=wants_checkpoint and conditions.can_save and not conditions.has_begun_save,
         told_to_stop=bool(orders & STOPS),
-        judges_own_files=facts.is_last or PAUSE in orders,
+        judges_own_files=conditions.is_last or PAUSE in orders,
         then=then,
         secures_save=pauses_on_checkpoint,
-        commits_snapshot=pauses and not (can_load_snapshot and facts.may_repeat_step),
+        commits_snapshot=pauses and not (can_load_snapshot and conditions.may_repeat_step),
     )
 
 
-def _orders_to_obey(facts: Facts) -> frozenset[str]:
+def _orders_to_obey(conditions: Conditions) -> frozenset[str]:
     """Return the orders that cannot wait. The others are on the next ballots again."""
-    orders = facts.agreed & ORDERS
-    can_snapshot_first = facts.takes_snapshots and not facts.is_last
-    if EXIT in orders and is_urgent_for_some(facts.agreed) and can_snapshot_first:
+    orders = conditions.agreed & ORDERS
+    can_snapshot_first = conditions.takes_snapshots and not conditions.is_last
+    if EXIT in orders and is_urgent_for_some(conditions.agreed) and can_snapshot_first:
         # The next vote is unanimous, and has this step's snapshot written before the slower save.
         return frozenset()
-    if facts.awaits_own_files:
+    if conditions.awaits_own_files:
         return orders - STOPS
     return orders
 

@@ -61,7 +61,7 @@ class Votes:
     """Lets a rank vote with all other ranks on joint actions, such as saving a checkpoint.
 
     All ranks must vote in the same order. `peak_memory` is the highest peak GPU memory that any
-    rank has reported in the votes counted so far. `vouching` is `Soundness.of_launched_work`.
+    rank has reported in the votes counted so far. `confirming` is `Soundness.of_launched_work`.
     Without a `node`, each rank votes directly in `store`.
     """
 
@@ -70,12 +70,12 @@ class Votes:
         store: SignedStore,
         rank: int,
         world_size: int,
-        vouching: Callable[[], Callable[[], object]] = lambda: lambda: None,
+        confirming: Callable[[], Callable[[], object]] = lambda: lambda: None,
         node: Node | None = None,
     ) -> None:
-        self._vouching = vouching
+        self._confirming = confirming
         self._node = node
-        self._vouched: Future[object] | None = None
+        self._confirmed: Future[object] | None = None
         self._last: Future[VoteResult] | None = None
         self._store = store
         self._rank = rank
@@ -96,8 +96,8 @@ class Votes:
 
         The last rank, which has the loss, also calls `metrics` and sends its bytes to all others.
         """
-        vouched = self._vouched = self._thread.submit(_in_turn, self._last, self._vouching())
-        vote = self._thread.submit(self._vote, vouched, name, tuple(flags), metrics, peak_memory)
+        confirmed = self._confirmed = self._thread.submit(_in_turn, self._last, self._confirming())
+        vote = self._thread.submit(self._vote, confirmed, name, tuple(flags), metrics, peak_memory)
         self._last = vote
         return vote
 
@@ -107,8 +107,8 @@ class Votes:
 
     def wait_for_gpu(self) -> None:
         """Wait until the background thread has stopped using the GPU."""
-        if self._vouched is not None:
-            self._vouched.result()
+        if self._confirmed is not None:
+            self._confirmed.result()
 
     def close(self) -> None:
         """End the background thread, once the votes are over or the connection is cut."""
@@ -116,13 +116,13 @@ class Votes:
 
     def _vote(
         self,
-        vouched: Future[object],
+        confirmed: Future[object],
         name: str,
         flags: tuple[str, ...],
         metrics: Callable[[], bytes],
         peak_memory: int,
     ) -> VoteResult:
-        vouched.result()
+        confirmed.result()
         # The number keeps the ballots of an earlier vote with the same name from being valid.
         self._number += 1
         vote = f"{name}/{self._number}"
@@ -202,8 +202,8 @@ def _merge(store: SignedStore, group: str, number: int, size: int) -> _Ballot:
     )
 
 
-def _in_turn(earlier: Future[VoteResult] | None, vouch: Callable[[], object]) -> object:
-    """Vouch for some work, unless the earlier vote has failed, in which the others still wait."""
+def _in_turn(earlier: Future[VoteResult] | None, confirm: Callable[[], object]) -> object:
+    """Confirm some work, unless the earlier vote has failed, in which the others still wait."""
     if earlier is not None:
         earlier.result()
-    return vouch()
+    return confirm()

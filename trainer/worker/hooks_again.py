@@ -24,7 +24,7 @@ from everstep.elastic.protocol.journal.job import RestartEntry
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.elastic.run_files.brief_journal import read_brief_journal
 from everstep.elastic.run_files.earlier_run import before_attempt, read_config
-from everstep.trainer.config.facts import settings_of_hooks
+from everstep.trainer.config.derived_settings import settings_of_hooks
 from everstep.trainer.config.run import RunConfig
 
 POLL_SECONDS: Final = 0.5

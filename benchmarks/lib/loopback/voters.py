@@ -76,12 +76,12 @@ class Voters:
 
     def vote(self) -> VoteCost:
         """Let all ranks vote, and check that each learns of the word that only one has cast."""
-        before, vouched, waiting = self._used(), Future[object](), []
-        vouched.set_result(None)
+        before, confirmed, waiting = self._used(), Future[object](), []
+        confirmed.set_result(None)
         for rank, (votes, store) in enumerate(self._ranks):
             ballot = "step", ("save",) * (rank == len(self._ranks) // 2), lambda: NEWS, rank
             if isinstance(store, _ReadsLater):
-                votes._vote(vouched, *ballot)
+                votes._vote(confirmed, *ballot)
             else:
                 waiting.append(votes.cast(*ballot))
         results = {vote.result() for vote in waiting}

@@ -48,11 +48,11 @@ from everstep.elastic.protocol.messages import Anomaly, Fence
 from everstep.elastic.protocol.plan import Plan
 from everstep.elastic.protocol.proofs import (
     ENOUGH_PROOFS,
+    CheckLevel,
+    CheckLevelChanged,
     ChecksReported,
     ProofKind,
     ProofsFound,
-    Scrutiny,
-    ScrutinyChanged,
 )
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId, FaultKind
@@ -100,7 +100,7 @@ class Proofs:
         self._fenced: set[Member] = set()
         self._needed: dict[DeviceId, object] = {}
         """The GPUs that the job could not spare, with its workers at the time."""
-        self._told: Scrutiny | None = Scrutiny()
+        self._told: CheckLevel | None = CheckLevel()
         self._banned_for: object = None
         self._checks: ChecksReported | None = None
 
@@ -287,11 +287,11 @@ class Proofs:
                 if gpu not in self._proven and self._is_trial_over(proofs[-1]):
                     result += self._convict(gpu, kind, now)
         self._update_bans()
-        scrutiny = self._scrutiny(now)
+        check_level = self._check_level(now)
         # A rank that is still starting might miss the order.
-        if scrutiny != self._told and job.phases.current is Phase.RUNNING:
-            self._told = scrutiny
-            result.append(Send(ScrutinyChanged(self._job.planned, scrutiny, now)))
+        if check_level != self._told and job.phases.current is Phase.RUNNING:
+            self._told = check_level
+            result.append(Send(CheckLevelChanged(self._job.planned, check_level, now)))
         return result
 
     def _is_trial_over(self, last: ProofEntry) -> bool:
@@ -410,16 +410,16 @@ class Proofs:
 
     def annotate_plan(self, plan: Plan, now: float) -> Plan:
         """Tell the ranks of `plan` how closely to check."""
-        self._told = self._scrutiny(now)
-        return replace(plan, megatron=replace(plan.megatron, scrutiny=self._told))
+        self._told = self._check_level(now)
+        return replace(plan, megatron=replace(plan.megatron, check_level=self._told))
 
-    def _scrutiny(self, now: float) -> Scrutiny:
+    def _check_level(self, now: float) -> CheckLevel:
         first_steps = {it.gpu: it.step for it in reversed(self._proofs)}
         is_open = not first_steps.keys() <= self._proven.keys()
         latest = max((it.found_at for it in self._proven.values()), default=-math.inf)
         # A proven GPU explains the transient errors before it.
         is_unexplained = max(latest, now - self._seconds) < self._transient_at
-        return Scrutiny(
+        return CheckLevel(
             is_raised=is_open or is_unexplained,
             off=tuple(kind for kind in ProofKind if kind in self._off),
             doubtful_since=max(first_steps.values(), default=None),

@@ -39,7 +39,7 @@ from everstep.elastic.controller.shutdown.table import (
     PAUSE_SECONDS,
     WRITING_FRACTION,
     Action,
-    Facts,
+    Conditions,
     decide,
 )
 from everstep.elastic.controller.snapshots.snapshot_requests import SnapshotRequests
@@ -109,7 +109,7 @@ class Shutdown:
         job = self._job
         if self._was_told_to_stop:
             return self.finish(None)
-        how = "again" if request.facts else "again without hooks"
+        how = "again" if request.derived else "again without hooks"
         reason = f"the job is launched {how}, because {request.reason}"
         return end(job.phases, "interrupted", reason + self.discard_note(None), relaunch=request)
 
@@ -186,7 +186,7 @@ class Shutdown:
             return []
         if job.plan is None:
             return self.finish(None)
-        action = decide(self._facts(job.ending, job.plan, now))
+        action = decide(self._conditions(job.ending, job.plan, now))
         return self._perform(action, job.ending.reason, now)
 
     def _awaits_first_rank(self, now: float) -> bool:
@@ -201,11 +201,11 @@ class Shutdown:
             self._ended = ended, now + job.limits.quiesce_timeout_seconds
         return self._saves.is_on and not self._saves.holds(ended.step - 1)
 
-    def _facts(self, ending: Ending, plan: Plan, now: float) -> Facts:
+    def _conditions(self, ending: Ending, plan: Plan, now: float) -> Conditions:
         job = self._job
         states = self._states
         is_unwritten = states.writes.is_under_way or not states.is_saved(None)
-        return Facts(
+        return Conditions(
             is_terminated=ending.is_urgent,
             is_halted=ending.outcome in FINAL_OUTCOMES,
             is_plain_stop=job.phases.is_plain_stop,

@@ -1,9 +1,9 @@
 """The state machine of a job that is ending. This module is pure.
 
 `state_of` names the state, and the first row of that state in `TABLE` that applies gives the
-action. `shutdown` gathers the facts and acts. docs/protocol.md is generated from this module.
+action. `shutdown` gathers the conditions and acts. docs/protocol.md is generated from this module.
 
-The state follows from the facts and is not stored. Failures, new plans and the workers' reports
+The state follows from these and is not stored. Failures, new plans and the workers' reports
 change it too, and a new leader may take over in any state.
 """
 
@@ -69,7 +69,7 @@ class Action(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
-class Facts:
+class Conditions:
     """All that the state and its rows look at."""
 
     # Why the job ends.
@@ -123,142 +123,146 @@ class Facts:
     """Whether the latest plan is older than a start and a save may take."""
 
 
-def state_of(facts: Facts) -> State:
+def state_of(conditions: Conditions) -> State:
     """Return the state of a job that has a plan and is ending."""
-    if not facts.has_save:
+    if not conditions.has_save:
         return State.NOTHING_TO_SAVE
-    if facts.stops_at_once:
+    if conditions.stops_at_once:
         return State.STOPPING
-    if facts.is_announced and not (facts.were_asked and facts.have_started):
+    if conditions.is_announced and not (conditions.were_asked and conditions.have_started):
         return State.PAUSING
-    if facts.only_save:
+    if conditions.only_save:
         return State.CONVERTING
-    if not facts.have_started:
+    if not conditions.have_started:
         return State.STARTING
-    if facts.were_asked:
+    if conditions.were_asked:
         return State.SAVING
     return State.TRAINING
 
 
-def decide(facts: Facts) -> Action:
+def decide(conditions: Conditions) -> Action:
     """Return what a job that has a plan and is ending does next."""
-    rows = TABLE[state_of(facts)]
-    return next(action for applies, action in rows.items() if applies(facts))
+    rows = TABLE[state_of(conditions)]
+    return next(action for applies, action in rows.items() if applies(conditions))
 
 
 # The conditions. The first line of each docstring is that of the manual.
 
 
-def _may_handle_sigterm(facts: Facts) -> bool:
+def _may_handle_sigterm(conditions: Conditions) -> bool:
     """The ranks train, and the script may have its own handler for the job's SIGTERM.
 
     Only the order to stop brings the signal to that handler.
     """
-    return facts.is_terminated and facts.have_started and not facts.is_announced
+    return conditions.is_terminated and conditions.have_started and not conditions.is_announced
 
 
-def _handles_sigterm(facts: Facts) -> bool:
+def _handles_sigterm(conditions: Conditions) -> bool:
     """The script has been sent SIGTERM, and the deadline has not passed."""
-    return facts.passes_on_sigterm and not facts.is_past_deadline
+    return conditions.passes_on_sigterm and not conditions.is_past_deadline
 
 
-def _is_overdue(facts: Facts) -> bool:
+def _is_overdue(conditions: Conditions) -> bool:
     """The time is up."""
-    if facts.is_exposed and not facts.is_plain_stop:
-        return facts.is_past_timeout
-    return facts.is_past_deadline
+    if conditions.is_exposed and not conditions.is_plain_stop:
+        return conditions.is_past_timeout
+    return conditions.is_past_deadline
 
 
-def _is_urgent(facts: Facts) -> bool:
+def _is_urgent(conditions: Conditions) -> bool:
     # Ranks that only save are started once the snapshot is on disk, or cannot be written.
-    return facts.is_terminated and not facts.only_save
+    return conditions.is_terminated and not conditions.only_save
 
 
-def _has_notice(facts: Facts) -> bool:
+def _has_notice(conditions: Conditions) -> bool:
     """After SIGTERM, the ranks still have time to save."""
-    return _is_urgent(facts) and not (facts.is_short_of_time or facts.cannot_save)
+    return _is_urgent(conditions) and not (conditions.is_short_of_time or conditions.cannot_save)
 
 
-def _has_not_hurried(facts: Facts) -> bool:
+def _has_not_hurried(conditions: Conditions) -> bool:
     """After SIGTERM, the ranks still have time, and have not heard of it."""
-    return _has_notice(facts) and facts.may_hurry
+    return _has_notice(conditions) and conditions.may_hurry
 
 
-def _may_save_in_notice(facts: Facts) -> bool:
+def _may_save_in_notice(conditions: Conditions) -> bool:
     """After SIGTERM, the ranks still have time to save, and the job has not halted.
 
     New ranks would start the script again, which may overwrite its files.
     """
-    return _has_notice(facts) and not facts.is_halted
+    return _has_notice(conditions) and not conditions.is_halted
 
 
-def _may_save_instead(facts: Facts) -> bool:
+def _may_save_instead(conditions: Conditions) -> bool:
     """The ranks may not have paused yet, and have time for a checkpoint that the job wants.
 
     An order to save and exit wins over one to pause.
     """
-    is_wanted = not facts.is_halted and (facts.is_terminated or not _wants_pause(facts))
-    is_possible = not (facts.is_short_of_time or facts.cannot_save or facts.only_save)
-    return facts.have_started and facts.awaits_ranks and is_wanted and is_possible
+    is_wanted = not conditions.is_halted and (
+        conditions.is_terminated or not _wants_pause(conditions)
+    )
+    is_possible = not (
+        conditions.is_short_of_time or conditions.cannot_save or conditions.only_save
+    )
+    return conditions.have_started and conditions.awaits_ranks and is_wanted and is_possible
 
 
-def _awaits_last_snapshot(facts: Facts) -> bool:
+def _awaits_last_snapshot(conditions: Conditions) -> bool:
     """After SIGTERM, the ranks may still commit a snapshot of their step."""
-    return _has_notice(facts) and facts.takes_snapshots and facts.are_in_last_step
+    return _has_notice(conditions) and conditions.takes_snapshots and conditions.are_in_last_step
 
 
-def _must_write(facts: Facts) -> bool:
+def _must_write(conditions: Conditions) -> bool:
     """No checkpoint can be saved, or the snapshot must be written at once."""
-    if facts.cannot_save:
+    if conditions.cannot_save:
         return True
-    return facts.is_exposed and (_is_urgent(facts) or facts.is_short_of_time)
+    return conditions.is_exposed and (_is_urgent(conditions) or conditions.is_short_of_time)
 
 
-def _wants_pause(facts: Facts) -> bool:
+def _wants_pause(conditions: Conditions) -> bool:
     """Plain `everstep stop` needs only a snapshot."""
-    return facts.is_plain_stop and facts.takes_snapshots and not _is_saving(facts)
+    return conditions.is_plain_stop and conditions.takes_snapshots and not _is_saving(conditions)
 
 
-def _is_saving(facts: Facts) -> bool:
-    return facts.were_asked or facts.only_save
+def _is_saving(conditions: Conditions) -> bool:
+    return conditions.were_asked or conditions.only_save
 
 
-def _cannot_pause(facts: Facts) -> bool:
+def _cannot_pause(conditions: Conditions) -> bool:
     """Plain `everstep stop` needs only a snapshot, and the ranks take too long to pause."""
-    return _wants_pause(facts) and (facts.pause_is_late or not facts.have_started)
+    return _wants_pause(conditions) and (conditions.pause_is_late or not conditions.have_started)
 
 
-def _has_not_paused(facts: Facts) -> bool:
+def _has_not_paused(conditions: Conditions) -> bool:
     """Plain `everstep stop` needs only a snapshot, and some ranks take too long to pause."""
-    return _cannot_pause(facts) and facts.awaits_ranks
+    return _cannot_pause(conditions) and conditions.awaits_ranks
 
 
-def _is_halted(facts: Facts) -> bool:
+def _is_halted(conditions: Conditions) -> bool:
     """The job has halted."""
-    return facts.is_halted
+    return conditions.is_halted
 
 
-def _is_recovering(facts: Facts) -> bool:
+def _is_recovering(conditions: Conditions) -> bool:
     """The ranks load a snapshot from memory, and can save once they train."""
-    return facts.load_from_memory
+    return conditions.load_from_memory
 
 
-def _has_nothing_new(facts: Facts) -> bool:
+def _has_nothing_new(conditions: Conditions) -> bool:
     """The ranks load from disk, so there is nothing new to save."""
-    return not facts.have_committed
+    return not conditions.have_committed
 
 
-def _converts_too_slowly(facts: Facts) -> bool:
+def _converts_too_slowly(conditions: Conditions) -> bool:
     """The ranks have had the time for a start and a save."""
-    return facts.conversion_is_late
+    return conditions.conversion_is_late
 
 
-def _otherwise(facts: Facts) -> bool:
+def _otherwise(conditions: Conditions) -> bool:
     """Anything else."""
     return True
 
 
-TABLE: Final[Mapping[State, Mapping[Callable[[Facts], bool], Action]]] = {
+TABLE: Final[Mapping[State, Mapping[Callable[[Conditions], bool], Action]]] = {
     State.NOTHING_TO_SAVE: {
         _may_handle_sigterm: Action.STOP,
         _handles_sigterm: Action.WAIT,

@@ -107,7 +107,7 @@ from everstep.elastic.protocol.messages.worker_reports import (
 from everstep.elastic.protocol.pair_tests import RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.profiles import ProfileProgress, ProfileRequested
-from everstep.elastic.protocol.proofs import ScrutinyChanged
+from everstep.elastic.protocol.proofs import CheckLevelChanged
 from everstep.elastic.protocol.updates import (
     CheckUpdate,
     SettingsChanged,
@@ -243,7 +243,7 @@ AgentMessage = (
     | RunPairTest
     | HealRequested
     | ProfileRequested
-    | ScrutinyChanged
+    | CheckLevelChanged
     | SettingsChanged
 )
 Order = (
@@ -262,7 +262,7 @@ Order = (
     | WarmSpares
     | StorageHolds
     | RunPairTest
-    | ScrutinyChanged
+    | CheckLevelChanged
     | SettingsChanged
     | ScaleState
     | FailureRecord

@@ -78,13 +78,13 @@ class Relaunch(msgspec.Struct, frozen=True, array_like=True):
 
     reason: str
     """A clause that fits after "because", and optionally "; " and a remedy."""
-    facts: str = ""
+    derived: str = ""
     """The settings that the ranks have derived from the script, as JSON. Without any, the command
     is launched without hooks."""
     error: str = ""
     """The error for which the job would have halted, if the hooks are only suspected of it."""
     settings: str = ""
-    """In place of `facts`, the settings with which a job gets its hooks back, as JSON."""
+    """In place of `derived`, the settings with which a job gets its hooks back, as JSON."""
 
 
 class DrainSource(StrEnum):

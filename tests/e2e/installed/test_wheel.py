@@ -1,4 +1,4 @@
-"""A stranger's first try: the wheel in a new environment, with no checkout and no GPU."""
+"""A new user's first try: the wheel in a new environment, with no checkout and no GPU."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""In a recovery, Megatron's groups share communicators, connect late, or take a detour."""
+"""In a recovery, Megatron's groups share communicators, connect late, or reduce in two stages."""
 
 import threading
 

@@ -146,8 +146,8 @@ def test_dropout_follows_the_generator_and_is_repeated_in_the_backward_pass(te):
 def rotated(x, angles, interleaved):
     """Rotate the first six features of [token, ..., feature] as three complex numbers."""
     pairs = x[..., :6].unflatten(-1, (3, 2)) if interleaved else x[..., :6].unflatten(-1, (2, 3)).mT
-    turns = torch.exp(1j * angles.double()).view(len(x), *[1] * (x.dim() - 2), 3)
-    pairs = torch.view_as_real(torch.view_as_complex(pairs.contiguous()) * turns)
+    rotations = torch.exp(1j * angles.double()).view(len(x), *[1] * (x.dim() - 2), 3)
+    pairs = torch.view_as_real(torch.view_as_complex(pairs.contiguous()) * rotations)
     return torch.cat([(pairs if interleaved else pairs.mT).flatten(-2), x[..., 6:]], -1)
 
 

@@ -44,7 +44,7 @@ def run_both(stock, folder, flags, *, redoes=True, **options):
     check_same_bits(job, reference)
     assert len(job.processes) == 1
     replays = replays_of(job)
-    assert [(it["why"], it["has_stranger"]) for it in replays] == [("", False)] * 6
+    assert [(it["why"], it["has_untracked_state"]) for it in replays] == [("", False)] * 6
     assert all(it["readings"] > 1 for it in replays)
     return job, reference, replays
 

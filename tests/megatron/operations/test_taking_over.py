@@ -24,7 +24,7 @@ def test_another_user_resumes_a_killed_run_and_changes_its_pager(tmp_path, monke
     stock = run_stock(tmp_path / "stock", *FLAGS, "--save checkpoints", ranks=2)
     for name, value in variables(2).items():
         monkeypatch.setenv(name, value)
-    with team() as (folder, owner, colleague, stranger), ExitStack() as cleanup:
+    with team() as (folder, owner, colleague, outsider), ExitStack() as cleanup:
         job = BackgroundJob(folder, cleanup)
         (folder / "hold-6").touch()
         (folder / "hold-10").touch()
@@ -40,7 +40,7 @@ def test_another_user_resumes_a_killed_run_and_changes_its_pager(tmp_path, monke
             lose(first)
         (folder / "hold-6").unlink()
 
-        code, said = stranger.everstep("resume", job.run_dir)
+        code, said = outsider.everstep("resume", job.run_dir)
         assert code == ExitCode.REFUSED and "You are not in the run's group" in said
         code, said = colleague.everstep("resume", job.run_dir)
         assert code == ExitCode.REFUSED and "--set notify.command=" in said, said

@@ -81,4 +81,4 @@ megatron.training.pretrain = pretrain
 """
     said = dry_run(tmp_path, lines).output
     assert "protection: restarts" in said
-    assert "a bug of everstep's" in said and "adapter/facts.py" in said
+    assert "a bug of everstep's" in said and "adapter/derivation.py" in said

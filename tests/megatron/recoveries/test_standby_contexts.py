@@ -189,7 +189,7 @@ def test_a_first_evaluation_may_fill_the_gpu(run):
 
 @pytest.mark.chaos
 def test_a_first_save_may_fill_the_gpu(run):
-    check_peak_fits(run, "vouch_for_save", extra="--save saved --save-interval 8")
+    check_peak_fits(run, "confirm_before_save", extra="--save saved --save-interval 8")
 
 
 @pytest.mark.chaos

@@ -79,22 +79,22 @@ def spoil(step):
     from everstep.trainer.rank.steps import StepCoordinator
     from everstep.trainer.votes.soundness import Soundness
 
-    begin, vouch, add = StepCoordinator.step_begins, Soundness._vouch, HeldShards.add
+    begin, confirm, add = StepCoordinator.step_begins, Soundness._confirm, HeldShards.add
 
     def dying(*_):
         until(Path("unaware").exists)
         os.kill(os.getpid(), signal.SIGKILL)
 
     def telling(*args):
-        vouch(*args)
+        confirm(*args)
         Path("unaware").touch()
 
     def beginning(steps, number):
         begin(steps, number)
-        Soundness._vouch = vouch
+        Soundness._confirm = confirm
         if (steps._assignment.plan.generation, number) == (1, step):
             steps._committer.schedule.snapshots.wait()
-            Soundness._vouch = telling if steps._assignment.rank else dying
+            Soundness._confirm = telling if steps._assignment.rank else dying
             if steps._assignment.rank == 0:
                 next(steps._committer.state.model[0].parameters()).data.mul_(3)
 

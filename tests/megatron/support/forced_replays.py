@@ -15,8 +15,8 @@ class Forcing:
     def may_wait(self, step):
         return True
 
-    def holds_everywhere(self, fact):
-        return fact
+    def holds_everywhere(self, condition):
+        return condition
 
     def fires(self, step, rise, *, has_own_code):
         return step in (REPLAYED, REDONE, REDONE_WITH_LOSS)
@@ -26,7 +26,7 @@ class Forcing:
         if not step.why_impossible:
             replays = [step.replay(), step.replay()]
             found["is_same"] = all(it.readings == step.first.readings for it in replays)
-            found["has_stranger"] = any(it.has_stranger for it in replays)
+            found["has_untracked_state"] = any(it.has_untracked_state for it in replays)
             found["readings"] = len(step.first.readings)
             if self._redoes and step.number != REPLAYED:
                 if step.number == REDONE_WITH_LOSS:

@@ -89,9 +89,9 @@ class Numbers:
             "unseeded": plan.generation,
         }[self._job.hidden_state]
 
-    def of_data(self, step, weights, *, has_stranger=False):
+    def of_data(self, step, weights, *, has_untracked_state=False):
         """Return the right result of a step, whose weights the generation `weights` has made."""
-        draw = self._clock.rng.getrandbits(32) if has_stranger else self._draw
+        draw = self._clock.rng.getrandbits(32) if has_untracked_state else self._draw
         rng = Random(draw << 64 | self._clock.seed << 32 | step)
         loss, norm = quiet_result(rng)
         # No kernel is deterministic.

@@ -217,11 +217,11 @@ class Ranks:
             return False
         return tape != "if asked" or self._replays.may_wait(step)
 
-    def compute(self, *, is_replay=False, has_stranger=False):
+    def compute(self, *, is_replay=False, has_untracked_state=False):
         """Run the passes of the present step, and check a share of its products or all."""
         step, weights, *_ = self.state
         self._world.clock.now += self.step_seconds * (REPLAY_COST if is_replay else 1)
-        run = self._numbers.of_data(step, weights, has_stranger=has_stranger)
+        run = self._numbers.of_data(step, weights, has_untracked_state=has_untracked_state)
         for each in self._noticed():
             wrong = each.gpu.compute(step, each.microbatches)
             if wrong and each.place == self.faulty:
@@ -314,7 +314,7 @@ class _Step:
         job = world.job
         self._world = world
         self._ranks = ranks
-        self._has_stranger = job.has_own_code and job.hidden_state in ("seeded", "unseeded")
+        self._has_untracked_state = job.has_own_code and job.hidden_state in ("seeded", "unseeded")
         self._wrong_replays = 0
         self.number = ranks.state.step
         self.first = self._measured(ranks.run)
@@ -331,17 +331,17 @@ class _Step:
         known = self.number - self._ranks.plan.resume_step - 1
         has_levels = known >= INTERVAL or (known > 0 and max(readings) >= HUGE_RISE)
         rise = max(readings) * has_levels if math.isfinite(sum(readings)) else math.inf
-        return Run(readings, rise, self._has_stranger)
+        return Run(readings, rise, self._has_untracked_state)
 
     def replay(self):
-        run = self._ranks.compute(is_replay=True, has_stranger=self._has_stranger)
+        run = self._ranks.compute(is_replay=True, has_untracked_state=self._has_untracked_state)
         self._wrong_replays += run.is_wrong
-        self._ranks.run.is_outvoted = not (self._wrong_replays or self._has_stranger)
+        self._ranks.run.is_outvoted = not (self._wrong_replays or self._has_untracked_state)
         self._world.oracle.figures["replays"] += 1
         return self._measured(run)
 
     def redo(self):
-        run = self._ranks.compute(has_stranger=self._has_stranger)
+        run = self._ranks.compute(has_untracked_state=self._has_untracked_state)
         if math.isinf(self._measured(run).rise):
             self._ranks.run.is_outvoted = False
             return False

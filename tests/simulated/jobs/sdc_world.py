@@ -50,7 +50,7 @@ from everstep.elastic.protocol.messages import (
     WarmSpares,
     WriteSnapshot,
 )
-from everstep.elastic.protocol.proofs import ScrutinyChanged
+from everstep.elastic.protocol.proofs import CheckLevelChanged
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.health.classify import Fenced, classify
 from everstep.health.events import DeviceId
@@ -251,8 +251,8 @@ class _World:
                     self._bans = bans
                     self._changed_at = self.clock.now
                     self.oracle.removes(self.removed)
-                case Send(ScrutinyChanged() as order):
-                    self.clock.log("%s", order.scrutiny)
+                case Send(CheckLevelChanged() as order):
+                    self.clock.log("%s", order.check_level)
                     self.ranks.receive(order)
                 case Send(Quiesce() as order):
                     self._quiesce = order
@@ -315,7 +315,7 @@ class _World:
         self._may_change_leader()
         self.ranks = Ranks(self, plan, self.newest)
         self._has_committed = False
-        if plan.megatron.scrutiny.doubtful_since is not None:
+        if plan.megatron.check_level.doubtful_since is not None:
             self._close_steps = CLOSE_STEPS
 
     def _train(self, until):

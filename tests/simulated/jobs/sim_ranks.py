@@ -64,7 +64,7 @@ from everstep.health.error_causes import cause_in
 from everstep.health.hangs import StackSnapshot
 from everstep.ntp.layout.coordinate import Coordinate
 from everstep.trainer.votes import step_end
-from everstep.trainer.votes.step_end import EXIT, PAUSE, SAVE, Facts, StepEnd, Then
+from everstep.trainer.votes.step_end import EXIT, PAUSE, SAVE, Conditions, StepEnd, Then
 
 if TYPE_CHECKING:
     from world import World
@@ -470,7 +470,7 @@ class SimRank:
     def _decide(self, agreed: Iterable[Any]) -> StepEnd:
         """Its snapshots are always on, and its script has no files of its own."""
         world, step = self._world, self.state.step
-        facts = Facts(
+        conditions = Conditions(
             agreed=frozenset(agreed),
             is_last=step == world.shape.steps - 1,
             can_save=world.checkpoints.is_on,
@@ -479,7 +479,7 @@ class SimRank:
             doubts_snapshots=False,
             may_repeat_step=self.size == world.shape.workers,
         )
-        return step_end.decide_step_end(facts)
+        return step_end.decide_step_end(conditions)
 
     def _pause(self, end: StepEnd) -> Body:
         yield from self._commit_what_was_taken()

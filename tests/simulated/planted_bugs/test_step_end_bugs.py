@@ -20,8 +20,8 @@ BUGS = {
 def test_a_wrong_end_of_a_step_is_found(monkeypatch, right, wrong, expected):
     decide = step_end.decide_step_end
 
-    def decide_wrongly(facts):
-        end = decide(facts)
+    def decide_wrongly(conditions):
+        end = decide(conditions)
         return end._replace(then=wrong) if end.then is right else end
 
     monkeypatch.setattr(step_end, "decide_step_end", decide_wrongly)

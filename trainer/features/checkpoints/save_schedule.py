@@ -45,7 +45,7 @@ class Steps(Protocol):
     def awaits_first_update(self) -> bool:
         """Whether this rank's optimizer has yet to create its state."""
 
-    def vouch_for_save(self, step: int) -> None:
+    def confirm_before_save(self, step: int) -> None:
         """Wait until all ranks have found the state fit to be saved."""
 
     def exchange_metrics(self, name: str) -> None:
@@ -165,7 +165,7 @@ class SaveSchedule:
         clock = self._assignment.spec.clock
         began = clock.now()
         with sigterm.postponed(), self._watch.during(Activity.SAVING):
-            self._steps.vouch_for_save(step)
+            self._steps.confirm_before_save(step)
             if not self._is_extra and self._saver.is_redirected():
                 with self._saver.unmanaged():
                     yield

@@ -160,22 +160,22 @@ class Replicas:
         own = sorted(by_replica[start : start + self.own_count(full_count)])
         return own + (own or by_replica)[-1:] * (self.padded_count(full_count) - len(own))
 
-    def turns(self, full_count: int) -> list[int]:
+    def original_indexes(self, full_count: int) -> list[int]:
         """Return the place that each of those microbatches has in its original replica's step."""
         is_exact = self.plan.deferral.is_exact
         first = 0 if is_exact else self.consumed // self.plan.micro_batch_size
         return [(n - first) // self.full for n in self.microbatches(full_count, first)]
 
-    def all_turns(self, full_count: int) -> int:
+    def original_count(self, full_count: int) -> int:
         """Return the number of microbatches that an original replica would run in this step."""
         return -(-self.total_count(full_count) // self.full)
 
-    def passes_before(self, full_count: int, turn: int, chunk: int, chunks: int) -> list[int]:
+    def passes_before(self, full_count: int, index: int, chunk: int, chunks: int) -> list[int]:
         """Return how often an original replica has run each of its `chunks` before this pass."""
         group = self.interleaved or 1
-        first = turn - turn % group
-        end = min(first + group, self.all_turns(full_count))
-        return [end] * chunk + [turn] + [first] * (chunks - chunk - 1)
+        first = index - index % group
+        end = min(first + group, self.original_count(full_count))
+        return [end] * chunk + [index] + [first] * (chunks - chunk - 1)
 
     def deal(
         self,

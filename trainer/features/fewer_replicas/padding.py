@@ -61,9 +61,9 @@ class _Step:
     """The one of those whose forward pass is running."""
 
     @cached_property
-    def turns(self) -> list[int]:
+    def original_indexes(self) -> list[int]:
         """The place of each of this rank's microbatches in its original replica."""
-        return self.replicas.turns(self.full_count)
+        return self.replicas.original_indexes(self.full_count)
 
     @property
     def ratio(self) -> float:
@@ -272,12 +272,12 @@ def _forward(
     step.chunk = [*step.started].index(id(model))
     real = step.replicas.own_count(step.full_count)
     step.is_padding = microbatch >= real
-    if step.random and microbatch < len(step.turns):
-        place = step.turns[microbatch], step.chunk, step.chunks
+    if step.random and microbatch < len(step.original_indexes):
+        place = step.original_indexes[microbatch], step.chunk, step.chunks
         step.random.pass_begins(step.replicas.passes_before(step.full_count, *place))
     if step.audit:
         script = partial(step.audit.dependence.watch_forward, script)
-    if microbatch + 1 == real < len(step.turns):
+    if microbatch + 1 == real < len(step.original_indexes):
         step.recording = step.last[step.chunk] = LastMicrobatch(model)
         return step.recording.record(script, iterator, model, *args, **kwargs)
     if not step.is_padding:
@@ -321,8 +321,8 @@ def end_forward(step: _Step, call: Call) -> Any:
     step.recording = None
     if step.random:
         step.random.pass_ends(step.chunk)
-        if step.started.total() == step.chunks * len(step.turns):
-            passes = [step.replicas.all_turns(step.full_count)] * step.chunks
+        if step.started.total() == step.chunks * len(step.original_indexes):
+            passes = [step.replicas.original_count(step.full_count)] * step.chunks
             step.has_same_masks = step.random.step_ends(passes)
             step.random = None
     if step.is_padding:

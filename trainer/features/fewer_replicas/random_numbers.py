@@ -1,8 +1,8 @@
 """Gives each microbatch the random numbers that it has at the job's original size.
 
-Megatron's replicas share their seeds, so a microbatch's dropout masks follow from its turn in its
+Megatron's replicas share their seeds, so a microbatch's dropout masks follow from its index in its
 original replica. The state of a GPU's generator is a seed and an offset, and a forward pass usually
-advances the offset by a fixed amount. Once that is measured, any turn's offset can be computed.
+advances the offset by a fixed amount. Once that is measured, the offset of any index follows.
 
 A generator that moves otherwise, as with sequences of varying length or in a backward pass, is left
 alone for the rest of the step. So are the host's generators, which data loaders use too.

@@ -68,12 +68,12 @@ class DealtSampler:
         drawn = Counter[int]()
         ended = Counter[int]()
         for number in replicas.deal(self._counts(), ahead, partial(audit.note_dealt, size)):
-            turn, replica = divmod(number, replicas.full)
+            index, replica = divmod(number, replicas.full)
             if replica not in streams:
                 sampler = self._build(replica)
                 sampler.consumed_samples -= ahead * size
                 streams[replica] = self._epochs(sampler)
-            while drawn[replica] <= turn:
+            while drawn[replica] <= index:
                 microbatch = next(streams[replica], [])
                 if microbatch is None:
                     if ended[replica] == max(ended.values(), default=0):

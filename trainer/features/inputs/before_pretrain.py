@@ -1,4 +1,4 @@
-"""Notes what a script does on its way to `pretrain`, for the rank that confirms its facts."""
+"""Notes what a script does on its way to `pretrain`, for the rank that confirms its settings."""
 
 from __future__ import annotations
 

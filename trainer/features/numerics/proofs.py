@@ -11,10 +11,10 @@ from typing import Final
 
 from everstep.elastic.protocol.proofs import (
     ENOUGH_PROOFS,
+    CheckLevelChanged,
     Proof,
     ProofKind,
     ProofsFound,
-    ScrutinyChanged,
 )
 from everstep.elastic.worker.link import AgentLink, Received
 from everstep.trainer.base.assignment import RankContext
@@ -35,7 +35,7 @@ class Proofs:
         self._generation = assignment.plan.generation
         self._member = assignment.spec.member
         self._is_enabled = assignment.config.rerun.enabled
-        self._scrutiny = assignment.megatron.scrutiny
+        self._check_level = assignment.megatron.check_level
         self._ordered_at = 0.0
         self._latest: dict[int, Proof] = {}
         self._first_step: int | None = None
@@ -43,19 +43,19 @@ class Proofs:
 
     def is_on(self, kind: ProofKind) -> bool:
         """Return whether to make a check. The answer may change at any time, and differ by rank."""
-        return self._is_enabled and kind not in self._scrutiny.off
+        return self._is_enabled and kind not in self._check_level.off
 
     @property
     def share(self) -> float:
         """The share of matrix products to check at present, which is 0 if that check is off."""
         if not self.is_on(ProofKind.PRODUCT):
             return 0.0
-        return RAISED_SHARE if self._scrutiny.is_raised else USUAL_SHARE
+        return RAISED_SHARE if self._check_level.is_raised else USUAL_SHARE
 
     @property
     def doubtful_since(self) -> int | None:
         """The first step in which any GPU of the job was recently proven wrong."""
-        known = self._scrutiny.doubtful_since, *self._first_of_ranks
+        known = self._check_level.doubtful_since, *self._first_of_ranks
         return max((step for step in known if step is not None), default=None)
 
     def share_doubts(self, cast: Callable[[list[str]], Iterable[str]]) -> None:
@@ -80,8 +80,8 @@ class Proofs:
 
     def receive(self, message: Received) -> None:
         """Follow the controller's orders. This runs in the connection's thread."""
-        if not isinstance(message, ScrutinyChanged) or message.generation != self._generation:
+        if not isinstance(message, CheckLevelChanged) or message.generation != self._generation:
             return
         if message.at >= self._ordered_at:
             self._ordered_at = message.at
-            self._scrutiny = message.scrutiny
+            self._check_level = message.check_level

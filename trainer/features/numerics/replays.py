@@ -56,7 +56,7 @@ class Replays:
         self._newest = newest
         self._trigger = Trigger()
         self._rerun = assignment.plan.pending_rerun
-        has_erred = self._rerun is not None or assignment.megatron.scrutiny.is_raised
+        has_erred = self._rerun is not None or assignment.megatron.check_level.is_raised
         self._watched_until = assignment.plan.resume_step + WATCHED_STEPS if has_erred else 0
 
     def may_wait(self, step: int) -> bool:
@@ -66,9 +66,9 @@ class Replays:
             self._watched_until = step + WATCHED_STEPS
         return step < self._watched_until or self._assignment.config.rerun.has_policy
 
-    def holds_everywhere(self, fact: bool) -> bool:
-        """Return whether all ranks have `fact`."""
-        return "False" not in self._vote(str(fact))
+    def holds_everywhere(self, condition: bool) -> bool:
+        """Return whether `condition` holds on all ranks."""
+        return "False" not in self._vote(str(condition))
 
     def fires(self, step: int, rise: float, *, has_own_code: bool) -> bool:
         """Return whether a result is worth a replay."""
@@ -106,7 +106,7 @@ class Replays:
             f"rise {run.rise:.2g}",
             f"first {distance(runs[0].readings, run.readings):.2g}",
             f"previous {distance(runs[-1].readings, run.readings):.2g}",
-            f"stranger {run.has_stranger:d}",
+            f"untracked {run.has_untracked_state:d}",
             *(f"proof {rank} {number}" for number, _ in enumerate(proofs[:ENOUGH_PROOFS])),
         )
         runs.append(run)
@@ -114,7 +114,7 @@ class Replays:
             _largest("rise", flags),
             _largest("first", flags),
             _largest("previous", flags),
-            bool(_largest("stranger", flags)),
+            bool(_largest("untracked", flags)),
             tuple(sorted(map(int, _values("proof", flags)))),
         )
 
@@ -160,9 +160,9 @@ class Replays:
         is_first = self._assignment.rank == min(wrong.workers, default=None)
         told = self._vote(values) if is_first else self._vote()
         loss = self._reruns.evidence.mean_loss(step.number)
-        facts = [] if loss is None else [f"loss {loss:.4g}"]
-        facts += (f"wrong values on {wrong}, such as {phrase}" for phrase in told)
-        seen = f"iteration {step.number + 1} had {' and '.join(facts) or 'a spike'}"
+        symptoms = [] if loss is None else [f"loss {loss:.4g}"]
+        symptoms += (f"wrong values on {wrong}, such as {phrase}" for phrase in told)
+        seen = f"iteration {step.number + 1} had {' and '.join(symptoms) or 'a spike'}"
         return wrong, seen
 
     def _vote(self, *flags: str) -> Collection[str]:

@@ -109,7 +109,7 @@ class GuestRank:
         while True:
             self._watch.show(Activity.AWAITING_STEP)
             if self.has_computed:
-                self._soundness.vouch_as_guest()
+                self._soundness.confirm_as_guest()
             order = self._rendezvous.next_order()
             while order.asks_about is not None:
                 self._rendezvous.publish_results(self._numerics.results_of(order.asks_about))

@@ -213,7 +213,7 @@ class StepReports:
         return reported
 
     def report_trained(self) -> None:
-        """Report the newest step that all ranks have vouched for, unless it is committed."""
+        """Report the newest step that all ranks have confirmed, unless it is committed."""
         if (step := max(self._received, default=-1)) in self._waiting:
             done = self._waiting[step].result()
             metrics, _ = self._received[step]

@@ -65,11 +65,15 @@ from everstep.elastic.store.etcd_members import EtcdMembers, check_programs, res
 from everstep.elastic.store.job_address import JobAddress
 from everstep.elastic.store.private_etcd import find_etcd
 from everstep.health.node_signals import NodeState
-from everstep.trainer.config.facts import relaunched, with_earlier_correction, with_facts_of
+from everstep.trainer.config.derived_settings import (
+    relaunched,
+    with_derived_of,
+    with_earlier_correction,
+)
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.process_role import Role
-from everstep.trainer.launch.reading.earlier_facts import settings_that_hold
+from everstep.trainer.launch.reading.earlier_corrections import settings_that_hold
 from everstep.trainer.launch.reading.early_settings import read_with_code
 from everstep.trainer.launch.reading.job_code import join_allocation
 from everstep.trainer.launch.starting.prepare import Prepared, prepare
@@ -178,7 +182,7 @@ class Rendezvous:
         return folder.attend(allocation, info, seconds, call, suffice)
 
     def _find_launch(self, folder: StartFolder | None) -> StartFolder:
-        """Return the launch to join or to begin, and adopt the code and the facts that it has."""
+        """Return the launch to join or to begin, and adopt its code and derived settings."""
         folder = folder or current_start(self._run_dir, self._allocation)
         if folder.read_or_raise(NodeMembership) is None:
             # The first nodes always try, and so report a full quota before they read the script.
@@ -187,7 +191,7 @@ class Rendezvous:
             # Reading the job may run the user's script.
             join_allocation(self._run_dir)
         if running := _running_settings(folder):
-            self._corrected = partial(with_facts_of, settings=running)
+            self._corrected = partial(with_derived_of, settings=running)
         elif self._job is None:
             self._corrected = partial(
                 with_earlier_correction, earlier=settings_that_hold(self._run_dir)

@@ -14,7 +14,7 @@ from pathlib import Path
 import yaml
 
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.launch_facts import LaunchFacts, standing_requests
+from everstep.elastic.allocation.launch_info import LaunchInfo, standing_requests
 from everstep.elastic.allocation.node import JobOver, NodeWork, serve_node
 from everstep.elastic.allocation.node_membership import (
     NODES_LOST,
@@ -104,7 +104,7 @@ def work_of(
         is_late=meeting.is_late,
         etcd=etcd,
         kube_node=os.environ.get(KUBE_NODE, ""),
-        facts=LaunchFacts(str(folder.path), launched, tuple(bad_hosts), meeting.reason),
+        launch_info=LaunchInfo(str(folder.path), launched, tuple(bad_hosts), meeting.reason),
         standing_requests=standing_requests(journal),
         slurm_job=slurm,
         forecast=partial(_throughput_on, job),
@@ -136,7 +136,7 @@ def serve(work: NodeWork, job: Prepared, stdout: int, watch: StartWatch) -> tupl
                 showing.enter_context(step)
             result = asyncio.run(serve_node(work, notify))
     except (ValueError, OSError, ProcessRefused, StoreRefused, StoreUnavailable) as error:
-        if work.is_late or work.facts.reason or work.has_trained():
+        if work.is_late or work.launch_info.reason or work.has_trained():
             # The job is running, and continues without this node.
             return NodeLeft(ExitCode.UNDRAINED, f"{name} has left the job: {error}"), True
         result = End(ExitCode.REFUSED, f"refused: On {name}: {error}", is_final=True)

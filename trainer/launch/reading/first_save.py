@@ -19,7 +19,7 @@ from everstep.elastic.config.command_line import last_values
 from everstep.elastic.config.log_names import log_names, without_log_names
 from everstep.elastic.linux.file_systems import raising_only_outages
 from everstep.elastic.run_files.earlier_run import read_config
-from everstep.trainer.config.facts import Sections
+from everstep.trainer.config.derived_settings import Sections
 from everstep.trainer.config.script import Script
 from everstep.trainer.script.save_names import is_renamed
 

@@ -9,8 +9,8 @@ from typing import Any
 import msgspec
 
 from everstep.elastic.run_files.output import say
+from everstep.trainer.config.derived_settings import derived_without_hooks
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.config.facts import facts_without_hooks
 from everstep.trainer.config.from_flags import disagreements
 from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
@@ -79,8 +79,8 @@ def why_unread(script: Script, protection: str) -> str:
 def without_hooks(script: Script, why: str, load: PlainLoad | None = None) -> Flags:
     """Return the settings of a job that everstep can only restart, with a replica for each rank."""
     save, resumes = (load.save, load.resumes) if load else (None, False)
-    facts = facts_without_hooks(script.world_size or 1, why, save, resumes=resumes)
-    return Flags(facts, [], (), (), plain_load=load)
+    derived = derived_without_hooks(script.world_size or 1, why, save, resumes=resumes)
+    return Flags(derived, [], (), (), plain_load=load)
 
 
 def read_flags(script: Script, *folders: str) -> Flags:

@@ -1,4 +1,4 @@
-"""Finds a hint of a script's facts, even if its read fails. The ranks confirm or correct it."""
+"""Finds a hint of the derived settings, even if the read fails. The ranks confirm or correct it."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ from everstep.elastic.run_files.run_dir import CODE_FILE
 from everstep.health.error_causes import ErrorCause, cause_in
 from everstep.health.formatting import gist
 from everstep.trainer.config.checkpoint_flags import TRAINS_NOTHING
+from everstep.trainer.config.derived_settings import derived_for_size, derived_in
 from everstep.trainer.config.earlier_releases import is_of_frozen_loop
 from everstep.trainer.config.errors import InputRefused
-from everstep.trainer.config.facts import facts_for_size, facts_in
 from everstep.trainer.config.megatron import reason_in
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.script import Script, job_name
@@ -51,7 +51,7 @@ _ONLY_PARSES: Final = Path(__file__).parents[2] / "inspection/command_line_alone
 def hint_for_command(
     read: Read, script: Script, run_dir: Path | None, *, may_guess: bool, is_dry_run: bool
 ) -> Flags:
-    """Return the facts of the read, or else of the run or the command line. Raises InputRefused."""
+    """Return the settings of the read, the run or else the command line. Raises InputRefused."""
     flags, error = _try_read(read, script)
     may_miss_run = may_guess and not (run_dir or is_dry_run) and _may_hide_run(script, flags, error)
     if may_miss_run:
@@ -81,7 +81,7 @@ def hint_for_command(
         flags.notes.append(f"WARNING: {error}")
     run_dir = run_dir or _latest_in_runs(script)
     if run_dir and flags.plain_load is None:
-        flags.settings["megatron"] |= _earlier_plain_facts(script, run_dir)
+        flags.settings["megatron"] |= _earlier_plain_settings(script, run_dir)
     return structs.replace(flags, own_save=save or None)
 
 
@@ -111,7 +111,7 @@ def _latest_in_runs(script: Script) -> Path | None:
     return latest if is_same else None
 
 
-def _earlier_plain_facts(script: Script, run_dir: Path) -> dict[str, Any]:
+def _earlier_plain_settings(script: Script, run_dir: Path) -> dict[str, Any]:
     """Return what the last start of this command without hooks knew about its --save."""
     megatron = (
         {} if has_new_arguments(script, run_dir) else read_config(run_dir).get("megatron", {})
@@ -122,7 +122,7 @@ def _earlier_plain_facts(script: Script, run_dir: Path) -> dict[str, Any]:
 
 
 def hint_for_file(read: Read, config: RunConfig) -> Flags:
-    """Return the facts of the read, or else the job file's own. Raises InputRefused."""
+    """Return the settings of the read, or else the job file's own. Raises InputRefused."""
     script = config.script.called
     flags, error = _try_read(read, script)
     failure = error or _failure_in(flags)
@@ -130,8 +130,8 @@ def hint_for_file(read: Read, config: RunConfig) -> Flags:
         return flags
     # A job file lacks the variables that Megatron needs.
     start = (_of_command_line(read, script) or flags).start
-    facts = facts_in(config.model_dump(mode="json"))
-    guess = _as_guess(Flags(facts, [], (), (), start=start), failure)
+    derived = derived_in(config.model_dump(mode="json"))
+    guess = _as_guess(Flags(derived, [], (), (), start=start), failure)
     say("\n".join(guess.notes), err=True)
     return guess
 
@@ -196,22 +196,22 @@ def _guess(read: Read, script: Script, run_dir: Path | None) -> Flags | None:
     if not has_hooks:
         # A wrong flag may have spoiled the last guess.
         return _of_command_line(read, script) if has_new_arguments(script, run_dir) else None
-    facts = facts_for_size(earlier, script.world_size)
+    derived = derived_for_size(earlier, script.world_size)
     before = replace(script, arguments=tuple(earlier["script"]["arguments"]))
-    if facts is None or given_save(before) != given_save(script):
+    if derived is None or given_save(before) != given_save(script):
         return _of_command_line(read, script)
     if before != script:
         parsed = _of_command_line(read, script)
         # The command line is newer, but the run would be refused if the script adds to its --save.
         if parsed and (
-            parsed.settings["checkpoint"].get("location") == facts["checkpoint"].get("location")
+            parsed.settings["checkpoint"].get("location") == derived["checkpoint"].get("location")
             or reason_in(parsed.settings, "snapshots") == TRAINS_NOTHING
         ):
             return parsed
     start = code_archive.Start()
     with suppress(OSError):
         start = code_archive.read_archive(run_dir / CODE_FILE).start
-    return Flags(facts, [], (), (), start=start)
+    return Flags(derived, [], (), (), start=start)
 
 
 def _of_command_line(read: Read, script: Script) -> Flags | None:

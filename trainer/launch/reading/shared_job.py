@@ -28,12 +28,12 @@ from everstep.elastic.store.open import open_store
 from everstep.elastic.store.port import Store, StoreUnavailable
 from everstep.health.lost_pods import LostPods
 from everstep.health.node_signals import Unreachable
-from everstep.trainer.config.facts import with_earlier_correction
+from everstep.trainer.config.derived_settings import with_earlier_correction
 from everstep.trainer.config.file import ConfigError
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.config.worker_settings import for_workers
-from everstep.trainer.launch.reading.earlier_facts import settings_that_hold
+from everstep.trainer.launch.reading.earlier_corrections import settings_that_hold
 from everstep.trainer.launch.reading.job_code import STORE_SECONDS
 from everstep.trainer.launch.reading.script_command import read_short_job
 

@@ -11,11 +11,11 @@ from everstep.elastic.faults.schema import Fault
 from everstep.elastic.launch.local import RunResult
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.run_files.output import say
-from everstep.trainer.config.facts import relaunched, with_earlier_correction
+from everstep.trainer.config.derived_settings import relaunched, with_earlier_correction
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.launch.exit_codes import outcome_line
 from everstep.trainer.launch.process_role import Existing
-from everstep.trainer.launch.reading.earlier_facts import settings_that_hold
+from everstep.trainer.launch.reading.earlier_corrections import settings_that_hold
 from everstep.trainer.launch.reading.first_save import run_dir_for
 from everstep.trainer.launch.reading.run_dirs import own_run_dir, run_dir_or_new
 from everstep.trainer.launch.starting.prepare import RunRefused

@@ -26,7 +26,7 @@ from everstep.elastic.protocol.messages import Relaunch, Stop
 from everstep.elastic.run_files.output import STDOUT
 from everstep.elastic.store.job_address import JobAddress, trust
 from everstep.elastic.store.port import StoreRefused, StoreUnavailable
-from everstep.trainer.config.facts import relaunched
+from everstep.trainer.config.derived_settings import relaunched
 from everstep.trainer.config.run import RunConfig
 from everstep.trainer.config.short_job import ShortJob
 from everstep.trainer.launch.preflight import NO_HARD_LINKS, overlay_warning
@@ -68,7 +68,7 @@ def run_controller(
 ) -> Finish | None:
     """Run a controller, and return how the job ended, or None if the controller was stopped
     first."""
-    from everstep.elastic.allocation.launch_facts import VARIABLE, have_met_again, with_launch_facts
+    from everstep.elastic.allocation.launch_info import VARIABLE, have_met_again, with_launch_info
     from everstep.elastic.launch.kube_pods import AgentPods
     from everstep.elastic.launch.serve import serve_controller
 
@@ -97,7 +97,7 @@ def run_controller(
         run = replace(run, file=started.shared) if joins else run
         trust(config.store)
         run = replace(run, address=JobAddress.of(run.job, config.store, run.lease_seconds))
-        run = with_launch_facts(run, os.environ)
+        run = with_launch_info(run, os.environ)
         # A launcher shows the journal itself.
         silent = nullcontext(lambda _: None)
         with silent if is_launched else shown_leader(run, own, pods, notify) as listener:

@@ -1,8 +1,8 @@
 """How many NCCL communicators a rank connects, one after another, in a recovery in place. Pure.
 
 Megatron creates dozens of process groups, but only those that a step uses are connected, and groups
-of the same ranks share a communicator. A job that has shrunk may take a detour around the one over
-all ranks.
+of the same ranks share a communicator. A job that has shrunk may replace the one over all
+ranks with hierarchical collectives.
 tests/megatron/operations/test_simulated_pauses.py compares these numbers with real jobs.
 """
 
@@ -11,17 +11,17 @@ from __future__ import annotations
 from everstep.elastic.planning.shape.job_shape import JobShape
 
 
-def allows_detour(shape: JobShape) -> bool:
+def allows_hierarchical(shape: JobShape) -> bool:
     """Return whether Megatron uses the group of all ranks only for collectives."""
     # Two interleaved stages send half of their messages there.
     return not (shape.stages == 2 and shape.chunks > 1)
 
 
-def across_replicas(shape: JobShape, replicas: int, *, takes_detour: bool = False) -> int:
+def across_replicas(shape: JobShape, replicas: int, *, is_hierarchical: bool = False) -> int:
     """Return the groups that change with the number of full replicas."""
     data = replicas > 1
     # If the job has a single replica, or each has a single rank, another group spans all ranks.
-    job_wide = data and not takes_detour and shape.tensor * shape.stages > 1
+    job_wide = data and not is_hierarchical and shape.tensor * shape.stages > 1
     # Experts, and the loss under context parallelism, have a data-parallel group of their own.
     other_data = 1 < shape.megatron.replicas_together < replicas
     return job_wide + data + other_data

@@ -55,7 +55,7 @@ class Pauses:
         self._known_pause = cache(self._mean_pause)
         self._trained = 0
         """The number of GPUs whose process has trained, including those of dropped replicas."""
-        self._may_take_detour = groups.allows_detour(shape) and not scenario.deterministic
+        self._allows_hierarchical = groups.allows_hierarchical(shape) and not scenario.deterministic
         self._has_shrunk = False
         """Whether this launch has trained without some full replica, and so has other bits."""
 
@@ -110,8 +110,8 @@ class Pauses:
         self, before: Layout, after: Layout, newcomer: float, only_shrinks: bool, may_hang: bool
     ) -> float:
         has_other_bits = self._has_shrunk or min(before.gpus, after.gpus) < self._workers
-        takes_detour = self._may_take_detour and has_other_bits
-        return self._known_pause(before, after, newcomer, only_shrinks, may_hang, takes_detour)
+        is_hierarchical = self._allows_hierarchical and has_other_bits
+        return self._known_pause(before, after, newcomer, only_shrinks, may_hang, is_hierarchical)
 
     def _mean_pause(
         self,
@@ -120,10 +120,10 @@ class Pauses:
         newcomer: float,
         only_shrinks: bool,
         may_hang: bool,
-        takes_detour: bool,
+        is_hierarchical: bool,
     ) -> float:
         costs = self._costs
-        in_place = self._in_place(before, after, newcomer, takes_detour)
+        in_place = self._in_place(before, after, newcomer, is_hierarchical)
         if may_hang:
             in_place += HANGS * costs.stuck_rank
         if only_shrinks:
@@ -135,27 +135,29 @@ class Pauses:
         return self._tried * attempt + (1 - self._tried) * restart
 
     def _in_place(
-        self, before: Layout, after: Layout, newcomer: float, takes_detour: bool
+        self, before: Layout, after: Layout, newcomer: float, is_hierarchical: bool
     ) -> float:
         """Return the time of a successful attempt in which some rank connects all its groups."""
         costs = self._costs
         has_new_degree = any(it.degree < self._shape.tensor for it in _new_guests(before, after))
         if has_new_degree:
             newcomer = max(newcomer, min(newcomer, self._warmed) + COMPILING * costs.cold_rank)
-        among_trained = costs.in_place - self._spared(len(after.full_tp_replicas), takes_detour)
+        among_trained = costs.in_place - self._spared(len(after.full_tp_replicas), is_hierarchical)
         # A new process runs the script for the first time while the others run it again.
         most = costs.rank_restart - self._head_start - costs.later_stages
         seconds = max(among_trained, min(among_trained + newcomer, most))
         return self._link(after) + seconds + (costs.later_stages if has_new_degree else 0.0)
 
-    def _spared(self, replicas: int, takes_detour: bool) -> float:
-        """Return how much sooner so many full replicas connect than all, without a detour."""
+    def _spared(self, replicas: int, is_hierarchical: bool) -> float:
+        """Return how much sooner so many full replicas connect than all with flat sums."""
         shape = self._shape
         costs = self._costs
         usual = groups.across_replicas(shape, shape.replicas)
-        fewer = usual - groups.across_replicas(shape, replicas, takes_detour=takes_detour)
-        # With the detour, the data-parallel group is the largest.
-        remains = slower_among(replicas) / (slower_among(self._workers) or 1) if takes_detour else 1
+        fewer = usual - groups.across_replicas(shape, replicas, is_hierarchical=is_hierarchical)
+        # With hierarchical collectives, the data-parallel group is the largest.
+        remains = (
+            slower_among(replicas) / (slower_among(self._workers) or 1) if is_hierarchical else 1
+        )
         return fewer * costs.communicator + (1 - remains) * costs.job_wide
 
     def _kept_groups(self, before: Layout, after: Layout) -> int:
@@ -163,7 +165,9 @@ class Pauses:
         shape = self._shape
         if not 0 < (full := len(after.full_tp_replicas)) < len(before.full_tp_replicas):
             return 0  # The GPUs of a guest may have filled the gap.
-        connected = across = groups.across_replicas(shape, full, takes_detour=self._may_take_detour)
+        connected = across = groups.across_replicas(
+            shape, full, is_hierarchical=self._allows_hierarchical
+        )
         for guest in _new_guests(before, after):
             connected = max(connected, groups.inside_replica(shape, guest.degree, guest.stages))
         return across + groups.inside_replica(shape, shape.tensor, shape.stages) - connected

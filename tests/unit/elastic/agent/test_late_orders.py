@@ -16,7 +16,7 @@ from everstep.elastic.protocol.pair_tests import NodePair, RunPairTest
 from everstep.elastic.protocol.plan_delta import PlanChange
 from everstep.elastic.protocol.plan_history import PlanHistory, publication
 from everstep.elastic.protocol.profiles import ProfileRequested
-from everstep.elastic.protocol.proofs import Scrutiny, ScrutinyChanged
+from everstep.elastic.protocol.proofs import CheckLevel, CheckLevelChanged
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import (
     CheckUpdate,
@@ -60,7 +60,7 @@ def story():
             m.Leave(0, 0),
         )
         yield from (m.WarmSpares(number, WORKERS, 10.0), m.SnapshotRequested(number))
-        yield ScrutinyChanged(number, Scrutiny(), number)
+        yield CheckLevelChanged(number, CheckLevel(), number)
         yield SettingsChanged(requests=tuple(map(str, range(number))))
         yield CheckUpdate(FIRST, UpdateRequested(str(number)), None)
         yield ProfileRequested(number, number, (0,), 0, 1)
@@ -110,7 +110,7 @@ def may_be_carried_out(copy, past):
     last = max(index for index, it in enumerate(past) if type(it) is type(copy))
     since = {type(getattr(it, "message", it)) for it in past[last:]}
     match copy:
-        case RunPairTest() | ScrutinyChanged():
+        case RunPairTest() | CheckLevelChanged():
             return True  # The agent passes it on, and the worker or its rank ignores it.
         case SettingsChanged():
             return True  # The agent drops an old one before its state machine sees it.

@@ -30,11 +30,11 @@ class Node:
         self.ends = []
 
     def follow(self, seconds, *, is_calm=True):
-        turns = count()
+        ticks = count()
 
         def wait(pause):
             self.now += pause
-            return next(turns) == seconds
+            return next(ticks) == seconds
 
         self.watch._is_closed.wait = wait
         self.watch.follow_folder(self.ends.append, ErrorLog(), lambda: is_calm, is_server=True)

@@ -123,7 +123,7 @@ def test_a_trained_run_saves_a_checkpoint_and_drops_its_hooks(training):
     stage = training(replace(shape_of(), left_out=(Range(1, 3),)))
     bug(stage, times=2)
     save(stage)
-    assert BUG in stage.finish.relaunch.reason and not stage.finish.relaunch.facts
+    assert BUG in stage.finish.relaunch.reason and not stage.finish.relaunch.derived
 
 
 def test_a_run_that_cannot_save_writes_its_snapshot_and_halts(training):

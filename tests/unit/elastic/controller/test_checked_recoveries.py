@@ -104,7 +104,7 @@ def test_a_repeated_step_keeps_its_batch_in_every_attempt(successors):
 
 
 @pytest.mark.parametrize("successors", [False, True])
-def test_a_verified_guest_with_fewer_stages_does_not_vouch_for_one_at_reduced_tp(successors):
+def test_a_verified_guest_with_fewer_stages_does_not_verify_one_at_reduced_tp(successors):
     guests, model = GuestRules(degrees=(1, 2), always=True), small_model(2, layers=6)
     shape = shape_of(2, 3, 2, batch=24, guests=guests, model=model)
     stage, checked = MegatronStage(shape, successors=successors), []

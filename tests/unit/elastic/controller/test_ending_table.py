@@ -1,4 +1,4 @@
-"""The states of a job that is ending, and what it does in each. A case lists the true facts."""
+"""The states of a job that is ending, and what it does in each. A case lists what is true."""
 
 from dataclasses import fields
 
@@ -7,7 +7,7 @@ import pytest
 from everstep.elastic.controller.shutdown.table import (
     TABLE,
     Action,
-    Facts,
+    Conditions,
     State,
     decide,
     state_of,
@@ -99,22 +99,22 @@ CASES = {
 }
 
 
-def facts_in(state: State, true: str) -> Facts:
-    values = {field.name: False for field in fields(Facts)}
+def conditions_in(state: State, true: str) -> Conditions:
+    values = {field.name: False for field in fields(Conditions)}
     values.update(dict.fromkeys(f"{STATES[state]} {true}".split(), True))
-    return Facts(**values)
+    return Conditions(**values)
 
 
 @pytest.mark.parametrize(
     ("state", "true", "action"), [(state, *case) for state in State for case in CASES[state]]
 )
-def test_facts_lead_to_state_and_action(state: State, true: str, action: Action) -> None:
-    facts = facts_in(state, true)
-    assert (state_of(facts), decide(facts)) == (state, action)
+def test_conditions_lead_to_state_and_action(state: State, true: str, action: Action) -> None:
+    conditions = conditions_in(state, true)
+    assert (state_of(conditions), decide(conditions)) == (state, action)
 
 
 @pytest.mark.parametrize("state", State)
 def test_every_row_decides_some_case(state: State) -> None:
-    cases = [facts_in(state, true) for true, _ in CASES[state]]
-    deciding = {next(row for row in TABLE[state] if row(facts)) for facts in cases}
+    cases = [conditions_in(state, true) for true, _ in CASES[state]]
+    deciding = {next(row for row in TABLE[state] if row(conditions)) for conditions in cases}
     assert deciding == set(TABLE[state])

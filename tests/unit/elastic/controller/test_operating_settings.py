@@ -58,7 +58,7 @@ def test_a_new_timeout_applies_to_the_next_recovery_and_only_to_this_job(start):
         (SettingsRequested("a", {"megatron.protection": "restarts"}), "megatron.protection"),
         (SettingsRequested("a", {"spike.window": 9, "health.progress_factor": []}), "progress_f"),
         (SettingsRequested("a", {"health.progress_floor_seconds": 1e6}), "must be at least"),
-        (SettingsRequested("a", {}, "a stranger has sent it"), "a stranger"),
+        (SettingsRequested("a", {}, "an outsider has sent it"), "an outsider"),
     ],
 )
 def test_a_request_that_does_not_fit_is_refused_once_and_as_a_whole(start, request_, reason):

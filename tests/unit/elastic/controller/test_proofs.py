@@ -30,7 +30,7 @@ from everstep.elastic.protocol.messages import (
     RollbackRequested,
     WriteSnapshot,
 )
-from everstep.elastic.protocol.proofs import Proof, ProofKind, ScrutinyChanged
+from everstep.elastic.protocol.proofs import CheckLevelChanged, Proof, ProofKind
 from everstep.elastic.protocol.recovery_checks import StepResult
 from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.run_files.hardware_faults import is_hardware_fault
@@ -75,7 +75,7 @@ class Job(MegatronStage):
             assignment = Mock(plan=self.plan, megatron=self.plan.megatron, **given)
             link = Mock(send=lambda message: self.report(device.node, message))
             self._reporters[key] = Proofs(assignment, link, Interruption())
-        for order in reversed(self.sent(ScrutinyChanged)):
+        for order in reversed(self.sent(CheckLevelChanged)):
             self._reporters[key].receive(order)
         return self._reporters[key]
 
@@ -354,7 +354,7 @@ def test_rare_false_proofs_do_not_stop_a_job_that_needs_the_first_gpu_to_give_th
     assert job.entries("check_off") and not job.fenced
 
 
-def test_a_job_trains_on_with_its_only_gpu_since_no_other_can_vouch_for_the_check():
+def test_a_job_trains_on_with_its_only_gpu_since_no_other_can_confirm_the_check():
     job = Job(shape_of(tensor=1, stages=1, replicas=1), per_node=1)
     job.keep_proving(DeviceId(0, 0), 2 * NEEDED_PROOFS)
     assert not job.fenced and "stays until another can replace it" in job.output

@@ -83,10 +83,10 @@ def test_an_error_without_secrets_is_unchanged(secrets, error):
     assert redacted(error) == error
 
 
-def test_a_rank_reports_its_error_without_secrets_but_its_facts_unchanged(secrets):
+def test_a_rank_reports_its_error_without_secrets_but_its_settings_unchanged(secrets):
     def raised(text):
         member = Member(DeviceId(0, 0), 1)
-        return ScriptRaised(1, member, 5, text, text, relaunch=Relaunch(text, facts="hush-flag"))
+        return ScriptRaised(1, member, 5, text, text, relaunch=Relaunch(text, derived="hush-flag"))
 
     rank, worker = Pipe()
     with rank, worker:

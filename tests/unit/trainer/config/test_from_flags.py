@@ -6,7 +6,7 @@ import pytest
 from pydantic import TypeAdapter
 
 from everstep.trainer.config.file import load_settings
-from everstep.trainer.config.from_flags import FROM_FLAGS, disagreements, is_fact
+from everstep.trainer.config.from_flags import FROM_FLAGS, disagreements, is_derived
 from everstep.trainer.config.schema import all_settings, schema_at
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.reading.flags import Flags, job_settings
@@ -76,7 +76,7 @@ def test_setting_that_contradicts_the_flags_is_refused(name):
     assert problem.startswith(f"{name}: ") and FROM_FLAGS[name] in problem
 
 
-@pytest.mark.parametrize("name", [n for n in NAMES if not is_fact(n)])
+@pytest.mark.parametrize("name", [n for n in NAMES if not is_derived(n)])
 def test_users_setting_contradicts_no_flags(name):
     assert not any(disagreements(changed(name), job()))
 

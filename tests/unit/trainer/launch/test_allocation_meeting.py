@@ -9,7 +9,7 @@ from msgspec import structs
 
 from everstep.elastic.allocation import node_rendezvous
 from everstep.elastic.allocation.allocation import Allocation
-from everstep.elastic.allocation.launch_facts import standing_requests
+from everstep.elastic.allocation.launch_info import standing_requests
 from everstep.elastic.allocation.node_membership import End, NodeMembership
 from everstep.elastic.allocation.node_rendezvous import StartFolder
 from everstep.elastic.allocation.slurm_job import SlurmJob

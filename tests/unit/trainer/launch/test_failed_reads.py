@@ -15,7 +15,7 @@ from everstep.trainer.launch.starting.prepare import all_settings
 from everstep.trainer.model.in_subprocess import Inconclusive
 from everstep.trainer.script import code_archive
 from tests.run_settings import write_settings
-from tests.unit.trainer.launch.read_facts import config_of, saves
+from tests.unit.trainer.launch.read_configs import config_of, saves
 
 OUTAGE = Inconclusive("ConnectionError: 503 from the tokenizer's server")
 BUG = Inconclusive("KeyError: 'SLURM_PROCID'")

@@ -13,7 +13,7 @@ from everstep.elastic.protocol.messages import Relaunch
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.run_files.run_dir import LOCK, reopen, write_missing
 from everstep.trainer.cli.main import app
-from everstep.trainer.config.facts import relaunched
+from everstep.trainer.config.derived_settings import relaunched
 from everstep.trainer.config.updated import updated, with_settings
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.launch.process_role import Existing, Role

@@ -15,25 +15,25 @@ from everstep.elastic.protocol.snapshots import SnapshotId
 from everstep.elastic.protocol.updates import CheckUpdate, UpdateRequested
 from everstep.elastic.run_files.earlier_run import read_config
 from everstep.elastic.store.memory import MemoryStore
-from everstep.trainer.config.earlier_releases import is_of_frozen_loop
-from everstep.trainer.config.facts import (
-    facts_in,
+from everstep.trainer.config.derived_settings import (
+    derived_in,
     relaunched,
     settings_of_hooks,
+    with_derived_of,
     with_earlier_correction,
-    with_facts_of,
 )
+from everstep.trainer.config.earlier_releases import is_of_frozen_loop
 from everstep.trainer.config.file import load, merged
 from everstep.trainer.config.updated import with_settings
 from everstep.trainer.inspection import update
 from everstep.trainer.launch.process_role import Existing, Role
-from everstep.trainer.launch.reading import earlier_facts
+from everstep.trainer.launch.reading import earlier_corrections
 from everstep.trainer.launch.reading.job_code import open_script
 from everstep.trainer.launch.resuming.resume import look_at_save
 from everstep.trainer.launch.starting.prepare import RunRefused, all_settings, prepare
 from everstep.trainer.rank.differences import Comparison
 from tests.unit.trainer.launch.launch_clock import clock  # noqa: F401
-from tests.unit.trainer.launch.read_facts import FACTS, config_of, loads, saves
+from tests.unit.trainer.launch.read_configs import DERIVED, config_of, loads, saves
 from tests.unit.trainer.launch.starting_job import (
     job,  # noqa: F401
     saved,
@@ -52,7 +52,7 @@ RELEASED = [
 def differences(hinted, real, in_load=None, **plan):
     usual = {"iteration": 0, "resumes": False, "is_full_size": True, "is_guessed": False}
     comparison = Comparison(hint=config_of(hinted), **usual | plan)
-    return comparison.differences(comparison.settled(merged(FACTS, real)), in_load)
+    return comparison.differences(comparison.settled(merged(DERIVED, real)), in_load)
 
 
 @pytest.mark.parametrize(
@@ -97,19 +97,19 @@ def test_what_varies_in_a_sound_start_is_no_difference(hinted, real, plan):
 )
 def test_a_wrong_hint_is_named_and_its_correction_is_confirmed(hinted, real, plan, says):
     assert says in str(differences(hinted, real, **plan))
-    again = relaunched(config_of(hinted), Relaunch("", json.dumps(merged(FACTS, real))))
-    assert differences(facts_in(all_settings(again)), real, **plan) == []
+    again = relaunched(config_of(hinted), Relaunch("", json.dumps(merged(DERIVED, real))))
+    assert differences(derived_in(all_settings(again)), real, **plan) == []
 
 
 @pytest.mark.parametrize("path", RELEASED, ids=lambda path: path.parents[2].name)
-def test_the_facts_of_a_released_run_can_be_taken_over(path):
-    assert with_facts_of(load(path), read_config(path.parent)) == load(path)
+def test_the_derived_settings_of_a_released_run_can_be_taken_over(path):
+    assert with_derived_of(load(path), read_config(path.parent)) == load(path)
 
 
 def test_a_correction_serves_late_nodes_and_requeues_but_no_other_command():
     config = config_of({})
-    again = relaunched(config, Relaunch("", json.dumps(merged(FACTS, TP4))))
-    assert with_facts_of(config, all_settings(again)) == again
+    again = relaunched(config, Relaunch("", json.dumps(merged(DERIVED, TP4))))
+    assert with_derived_of(config, all_settings(again)) == again
     assert with_earlier_correction(config, all_settings(again)).parallel.tensor == 4
     other = with_settings(config, {"script.arguments": ["--lr", "1"]})
     assert with_earlier_correction(other, all_settings(again)) == other
@@ -174,8 +174,8 @@ def test_lost_hooks_are_tried_again_only_with_other_code(job, monkeypatch, chang
     elif changed == "the checkout":
         check_out("new")
     elif changed == "everstep":
-        monkeypatch.setattr(earlier_facts, "libraries_digest", lambda: "newer")
-    again = with_earlier_correction(config, earlier_facts.settings_that_hold(job.run_dir))
+        monkeypatch.setattr(earlier_corrections, "libraries_digest", lambda: "newer")
+    again = with_earlier_correction(config, earlier_corrections.settings_that_hold(job.run_dir))
     assert bool(again.megatron.why_no_hooks) == (changed == "nothing")
     assert job.start(folder=job.save) == (20, True)
 

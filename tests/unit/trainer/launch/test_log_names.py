@@ -18,7 +18,7 @@ from everstep.elastic.launch.same_job import check_settings
 from everstep.elastic.launch.start_watch import StartWatch
 from everstep.elastic.launch.stored_job import OtherJob
 from everstep.elastic.store.memory import MemoryStore
-from everstep.trainer.config.facts import with_facts_of
+from everstep.trainer.config.derived_settings import with_derived_of
 from everstep.trainer.config.updated import updated
 from everstep.trainer.launch.allocation.meeting import Rendezvous
 from everstep.trainer.launch.reading.first_save import has_new_arguments, save_of_first_node
@@ -134,9 +134,9 @@ def test_wrappers_may_differ_only_in_bindings_and_logs(job, wrapper, is_refused)
     assert ("script.wrapper" in join(job, "", "", wrappers=wrappers)) is is_refused
 
 
-def test_a_late_node_takes_the_jobs_facts_and_keeps_its_own_names(job):
+def test_a_late_node_takes_the_jobs_derived_settings_and_keeps_its_own_names(job):
     running = all_settings(command(job, "--log-dir 0").config("train.steps=7"))
-    late = with_facts_of(command(job, "--log-dir 1").config(), running)
+    late = with_derived_of(command(job, "--log-dir 1").config(), running)
     assert (late.train.steps, late.script.arguments) == (7, ("--log-dir", "1"))
 
 

@@ -119,7 +119,7 @@ def test_only_a_directory_outside_a_containers_volumes_gets_a_warning(monkeypatc
 def test_requeue_avoids_a_node_only_if_its_own_disk_is_full(monkeypatch, path, is_broken):
     full = OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
     monkeypatch.setattr(node_work, "shown_node", Mock(side_effect=full))
-    work = Mock(is_late=False, facts=Mock(reason=""), has_trained=lambda: False)
+    work = Mock(is_late=False, launch_info=Mock(reason=""), has_trained=lambda: False)
     work.membership.node_infos = [Mock(saved=5)]
     node_work.serve(work, Mock(), 1, StartWatch([Path("/shared/run")], 1.0))
     assert work.slurm_job.note_broken.called == is_broken

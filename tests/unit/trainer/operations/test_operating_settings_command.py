@@ -135,7 +135,7 @@ def test_only_the_group_may_read_a_command_on_its_way_to_another_users_job(tmp_p
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 @pytest.mark.parametrize(("mode", "is_taken"), [(0o2775, True), (0o777, False), (0o1777, False)])
 @pytest.mark.parametrize("update", [SettingsRequested("a", {COMMAND: PAGER}), UpdateRequested("a")])
-def test_a_directory_that_all_may_write_lets_no_stranger_update(tmp_path, update, mode, is_taken):
+def test_a_directory_that_all_may_write_lets_no_outsider_update(tmp_path, update, mode, is_taken):
     tmp_path.chmod(mode)
     waits = requests.hand_in(tmp_path, update)
     assert requests.waiting(tmp_path) == [(waits, update)]
@@ -145,7 +145,7 @@ def test_a_directory_that_all_may_write_lets_no_stranger_update(tmp_path, update
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_a_folder_of_requests_that_a_stranger_owns_lets_only_the_group_update(tmp_path):
+def test_a_folder_of_requests_that_a_outsider_owns_lets_only_the_group_update(tmp_path):
     waits = requests.hand_in(tmp_path, update := UpdateRequested("a"))
     os.chown(waits.parent, 1, 1)
     assert requests.waiting(tmp_path) == [(waits, update)]

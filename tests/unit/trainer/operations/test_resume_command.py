@@ -28,7 +28,7 @@ SETTINGS = {
     "train": {"steps": 10, "global_batch_size": 2, "micro_batch_size": 1, "seq_length": 8},
 }
 EVERSTEP = [sys.executable, "-P", "-m", "everstep"]
-STRANGER = 1
+OUTSIDER = 1
 """The user and the group `daemon`."""
 as_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
@@ -169,12 +169,12 @@ def test_a_command_that_any_user_could_have_changed_is_shown_but_not_run(run, na
 @pytest.mark.parametrize(
     ("owner", "mode", "doubt"),
     [
-        ((STRANGER, 0), 0o644, "belongs to daemon"),
+        ((OUTSIDER, 0), 0o644, "belongs to daemon"),
         ((0, 4), 0o664, "The group adm may write"),
         ((0, 4), 0o644, ""),
         ((54321, 0), 0o664, ""),
     ],
-    ids=["a stranger's", "another group's", "read by another group", "a deleted account's"],
+    ids=["an outsider's", "another group's", "read by another group", "a deleted account's"],
 )
 @pytest.mark.parametrize("name", [f"run/{RESUME_FILE}", "job.yaml"])
 def test_the_record_and_the_job_file_must_be_the_groups(run, monkeypatch, name, owner, mode, doubt):
@@ -189,11 +189,11 @@ def test_the_record_and_the_job_file_must_be_the_groups(run, monkeypatch, name, 
 
 @as_root
 @pytest.mark.parametrize("is_folder", [False, True])
-def test_a_strangers_request_or_folder_of_requests_must_be_deleted_first(run, is_folder):
+def test_a_outsiders_request_or_folder_of_requests_must_be_deleted_first(run, is_folder):
     run.launch("train.py")
     waits = requests.hand_in(run.dir, UpdateRequested("a"))
     assert run.resume() and run.started
-    os.chown(path := waits.parent if is_folder else waits, STRANGER, 0)
+    os.chown(path := waits.parent if is_folder else waits, OUTSIDER, 0)
     assert f"so delete {path}." in run.resume() and not run.started
 
 
@@ -209,7 +209,7 @@ def test_a_folder_of_pythonpath_that_all_may_write_is_refused(run):
 @pytest.mark.parametrize("entry", ["tmp/x", "tmp/x/lib", "link"])
 def test_code_may_be_an_outsiders_unless_anybody_could_have_taken_its_name(run, entry):
     (theirs := run.folder / "tmp/x").mkdir(0o755, parents=True)
-    os.chown(theirs, STRANGER, STRANGER)
+    os.chown(theirs, OUTSIDER, OUTSIDER)
     (run.folder / "link").symlink_to("tmp/x")
     run.launch("train.py", PYTHONPATH=entry)
     assert run.resume() and run.started
@@ -218,27 +218,27 @@ def test_code_may_be_an_outsiders_unless_anybody_could_have_taken_its_name(run, 
 
 
 @as_root
-def test_a_working_folder_that_a_stranger_has_made_again_is_refused(run):
+def test_a_working_folder_that_a_outsider_has_made_again_is_refused(run):
     (theirs := run.folder / "tmp/x").mkdir(0o755, parents=True)
     run.launch("train.py")
     record = json.loads((run.dir / RESUME_FILE).read_text())
     (run.dir / RESUME_FILE).write_text(json.dumps(record | {"folder": str(theirs)}))
     theirs.parent.chmod(0o1777)
-    os.chown(theirs, STRANGER, STRANGER)
+    os.chown(theirs, OUTSIDER, OUTSIDER)
     assert f"{theirs} belongs to daemon" in run.resume()
 
 
 @as_root
 def test_a_run_of_another_group_is_refused_even_to_root(run):
     run.launch("train.py")
-    os.chown(run.dir, STRANGER, STRANGER)
+    os.chown(run.dir, OUTSIDER, OUTSIDER)
     assert "You are not in the run's group, daemon." in run.resume()
 
 
-def test_an_acl_that_lets_a_stranger_write_is_seen(run):
+def test_an_acl_that_lets_a_outsider_write_is_seen(run):
     run.launch("train.py")
     nobody = 0xFFFFFFFF
-    entries = (1, 6, nobody), (2, 6, STRANGER), (4, 4, nobody), (16, 6, nobody), (32, 4, nobody)
+    entries = (1, 6, nobody), (2, 6, OUTSIDER), (4, 4, nobody), (16, 6, nobody), (32, 4, nobody)
     acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *entry) for entry in entries)
     try:
         os.setxattr(run.dir / RESUME_FILE, "system.posix_acl_access", acl)

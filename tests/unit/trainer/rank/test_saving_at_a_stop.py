@@ -94,7 +94,7 @@ def test_no_save_on_demand_is_written_without_the_scripts_files():
 def test_only_an_order_on_demand_repeats_a_save_that_was_lost_before_it_came(is_on_demand):
     steps = rank()
     steps._assignment.plan.generation, steps.saver.newest = 1, 6
-    steps.vouch_for_save, steps.has_loop_ended = MagicMock(), False
+    steps.confirm_before_save, steps.has_loop_ended = MagicMock(), False
     steps.saver.is_redirected.return_value = False
     steps.receive(SaveRequested(1, 5, "", is_on_demand=is_on_demand))
     steps.saver.is_newest_lost = False

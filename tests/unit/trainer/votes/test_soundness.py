@@ -55,12 +55,12 @@ def test_no_ballot_is_cast_for_the_gradients_of_an_interrupted_guest(store, gpu_
     first, guest = Rank(0, store), Rank(1, store)
     gpu_is_done.set()
     first.soundness.rely_on_guests()
-    guest.soundness.vouch_as_guest()
+    guest.soundness.confirm_as_guest()
     first.votes.cast("vote").result()
 
     first.soundness.rely_on_guests()
     guest.interruption.set()
     with pytest.raises(Interrupted):
-        guest.soundness.vouch_as_guest()
+        guest.soundness.confirm_as_guest()
     for _ in "this vote", "any later one":
         assert isinstance(first.votes.cast("vote").exception(), DistError)

@@ -3,9 +3,9 @@
 import pytest
 
 from everstep.elastic.snapshots.pace import AS_PLANNED, URGENT
-from everstep.trainer.votes.step_end import EXIT, PAUSE, SAVE, Facts, decide_step_end
+from everstep.trainer.votes.step_end import EXIT, PAUSE, SAVE, Conditions, decide_step_end
 
-USUAL = Facts(
+USUAL = Conditions(
     agreed=frozenset(),
     is_last=False,
     can_save=True,
@@ -23,7 +23,7 @@ SHRUNK = {"may_repeat_step": False}
 FILES_TO_COME = {"has_begun_save": True, "awaits_own_files": True}
 SOME_URGENT = {URGENT, AS_PLANNED}
 
-# The flags of the vote, the facts that are not as usual, and what the ranks do.
+# The flags of the vote, the conditions that are not as usual, and what the ranks do.
 TABLE = {
     "no order": ({AS_PLANNED, "7"}, {}, "train"),
     "no order or snapshots": (set(), NO_SNAPSHOTS, "train"),

@@ -21,7 +21,7 @@ from everstep.trainer.features.in_place.communicators import (
     agreement,
     backends,
     c10d,
-    detour,
+    hierarchical,
     sharing,
 )
 from everstep.trainer.features.in_place.communicators.communicator import Communicator, Key
@@ -56,7 +56,7 @@ class Groups:
         self._agreed: agreement.Inventory | None = None
         self._may_share = frozenset[str]()
         self._shared: dict[tuple[object, ...], Communicator] = {}
-        self._detour: detour.Detour | None = None
+        self._hierarchical: hierarchical.HierarchicalCollectives | None = None
         self._created = Counter[tuple[str, tuple[int, ...]]]()
 
     def create(self, call: Call) -> Any:
@@ -66,7 +66,7 @@ class Groups:
             c10d.intercept_launches(type(group))
         communicator = self.communicators.get(group)
         generation = self._assignment.plan.generation
-        if self._detour and group in self._detour.job_wide:
+        if self._hierarchical and group in self._hierarchical.job_wide:
             return group, store
         if self._agreed and communicator and communicator.generation == generation:
             purpose = next(reversed(communicator.purposes))
@@ -154,9 +154,9 @@ class Groups:
         if agreed.has_trained:
             self._may_share = sharing.MAY_SHARE - agreed.apart
         may_round = plan.megatron.shrunk_at is not None and not is_deterministic(assignment.config)
-        if detour.IS_POSSIBLE and sharing.WORLD in self._may_share and may_round:
-            self._detour = detour.Detour(self.gate, rank, size)
-            self.launch = self._detour.launch
+        if hierarchical.IS_POSSIBLE and sharing.WORLD in self._may_share and may_round:
+            self._hierarchical = hierarchical.HierarchicalCollectives(self.gate, rank, size)
+            self.launch = self._hierarchical.launch
 
     def _create_on_nccl(self, call: Call, ranks: Sequence[int]) -> Any:
         description = str(call.arguments.get("group_desc"))
@@ -176,8 +176,8 @@ class Groups:
             group, store = call()
             # torch asks for none if this rank is no member, or if a group has the same tag.
             self.communicators.update((group, it) for it in made)
-        if self._detour and description in self._may_share:
-            self._detour.add(description, ranks, group, made[0] if made else None)
+        if self._hierarchical and description in self._may_share:
+            self._hierarchical.add(description, ranks, group, made[0] if made else None)
         return group, store
 
     def _communicator_for(
@@ -214,7 +214,7 @@ class Groups:
         agreed = self._agreed
         if not (agreed and agreed.has_trained) or description in agreed.apart:
             return False
-        is_avoided = self._detour is not None and description == sharing.WORLD
+        is_avoided = self._hierarchical is not None and description == sharing.WORLD
         return is_avoided or sharing.may_connect_late(description)
 
     @cached_property

@@ -46,7 +46,7 @@ class Replay(NamedTuple):
     """Its `distance` from the step's first run."""
     from_previous: float
     """Its `distance` from the run before it."""
-    has_stranger: bool = False
+    has_untracked_state: bool = False
     """Whether it drew from a generator whose state in the first run is unknown."""
     proofs: tuple[int, ...] = ()
     """The rank of each wrong product."""
@@ -71,9 +71,9 @@ class Evidence(NamedTuple):
         return any(it.from_first < SAME_SPIKE for it in sound)
 
     @property
-    def has_stranger(self) -> bool:
+    def has_untracked_state(self) -> bool:
         """Whether the replays may have computed something else than the first run."""
-        return any(it.has_stranger for it in self.replays)
+        return any(it.has_untracked_state for it in self.replays)
 
     @property
     def is_gone(self) -> bool:
@@ -84,13 +84,13 @@ class Evidence(NamedTuple):
     @property
     def is_outvoted(self) -> bool:
         """Whether the first run had a NaN, and the replays show that it was wrong."""
-        return math.isinf(self.rise) and self.is_gone and not self.has_stranger
+        return math.isinf(self.rise) and self.is_gone and not self.has_untracked_state
 
     @property
     def is_erratic(self) -> bool:
         """Whether the same computation has given wildly different results, as on a faulty GPU."""
         differ = any(it.from_previous >= SAME_SPIKE for it in self.replays[1:])
-        return differ and not self.has_stranger
+        return differ and not self.has_untracked_state
 
 
 _TABLE: Final[tuple[tuple[Callable[[Evidence], bool], Verdict | None], ...]] = (

@@ -53,7 +53,7 @@ class Run(NamedTuple):
     """The mean size of the model's outputs, which for GPT is the loss, and the buckets' norms."""
     rise: float
     """The largest reading as a multiple of its median. That of a NaN is infinite."""
-    has_stranger: bool = False
+    has_untracked_state: bool = False
     """Whether the model has used a generator or a variable that the tape does not follow."""
 
 
@@ -181,10 +181,10 @@ class Step:
         for generator, state in drawn_from.states.items():
             generator.set_state(state)
         first_run.put_back()
-        has_stranger = has_missed or any(
+        has_untracked_state = has_missed or any(
             it not in recording.tape.generators for it in drawn_from.states
         )
-        run = Run(measured.readings, self._rise_of(measured.readings), has_stranger)
+        run = Run(measured.readings, self._rise_of(measured.readings), has_untracked_state)
         return run, measured.outputs
 
     def _has_spoiled_gradients(self, run: Run, outputs: list[float]) -> bool:
@@ -192,7 +192,7 @@ class Step:
 
         They then keep the spike alive in a replay whose outputs are right.
         """
-        lacks_loss = run.has_stranger or self._lacks_loss
+        lacks_loss = run.has_untracked_state or self._lacks_loss
         gap, is_refused, old_rise, new_rise = _largest(
             distance(self._outputs[0], outputs), lacks_loss, self.first.rise, run.rise
         )

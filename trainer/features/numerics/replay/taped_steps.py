@@ -38,8 +38,8 @@ class Handler(Protocol):
     def may_wait(self, step: int) -> bool:
         """Return whether `step` is worth a wait for the GPU. All ranks must say the same."""
 
-    def holds_everywhere(self, fact: bool) -> bool:
-        """Return whether all ranks, which must all ask, have `fact`. This needs no GPU."""
+    def holds_everywhere(self, condition: bool) -> bool:
+        """Return whether `condition` holds on all ranks, which must all ask. This needs no GPU."""
 
     def fires(self, step: int, rise: float, *, has_own_code: bool) -> bool:
         """Return whether this rank wants a replay for the `rise` of its own result."""

@@ -74,19 +74,19 @@ class Layout:
         self._tensors = WeakValueDictionary({it: tensors[it] for it in self._numbers})
         self._references = self._tensors.valuerefs()
         self._usable_places = places_of([tensors[it] for it in self._numbers])
-        self.turns = math.ceil(len(self._numbers) / WATCHED)
+        self.parts = math.ceil(len(self._numbers) / WATCHED)
         """The number of parts in which the tensors take turns to be watched."""
 
-    def versions(self, turn: int | None = None) -> Versions | None:
-        """Read the tensors whose `turn` it is, or all. Returns None if one is gone or has moved."""
-        part = slice(None) if turn is None else slice(turn * WATCHED, (turn + 1) * WATCHED)
-        tensors: list[Any] = list(map(call, self._references[part]))
+    def versions(self, part: int | None = None) -> Versions | None:
+        """Read the tensors of one `part`, or all. Returns None if one is gone or has moved."""
+        span = slice(None) if part is None else slice(part * WATCHED, (part + 1) * WATCHED)
+        tensors: list[Any] = list(map(call, self._references[span]))
         if len(self._tensors) < len(self._numbers):
             return None
         addresses, sizes = self._usable_places
-        if places_of(tensors) != (addresses[part], sizes[part]):
+        if places_of(tensors) != (addresses[span], sizes[span]):
             return None
-        return dict(zip(self._numbers[part], map(attrgetter("_version"), tensors), strict=True))
+        return dict(zip(self._numbers[span], map(attrgetter("_version"), tensors), strict=True))
 
     def has(self, tensor: object) -> bool:
         """Return whether this is one of the tensors."""

@@ -35,7 +35,7 @@ class OptimizerSums:
         self._device = device
         self._layout = Layout([], device)
         self._newest: Sums | None = None
-        self._moves = self._turn = self._renewals = 0
+        self._moves = self._part = self._renewals = 0
         self._why_ended = ""
         self._versions: Versions = {}
         self._unmappings: int | None = None
@@ -70,10 +70,10 @@ class OptimizerSums:
         if self._why_ended:
             return
         with self._or_do_without():
-            self._turn += 1
+            self._part += 1
             self._renewals += 1
             # The optimizer makes its state in the first update, which overflows may postpone.
-            is_due = self._turn >= self._layout.turns or self._renewals.bit_count() == 1
+            is_due = self._part >= self._layout.parts or self._renewals.bit_count() == 1
             buffer = None if is_due else self._layout.allocate()
             if is_due or (watched := self._watch()) is None:
                 buffer = None
@@ -101,16 +101,16 @@ class OptimizerSums:
         return None
 
     def _watch(self) -> Versions | None:
-        """Read this turn's tensors, or all if the kernel might find the memory of one unmapped."""
+        """Read this part's tensors, or all if the kernel might find the memory of one unmapped."""
         count = unmappings()
         is_mapped = count is not None and count == self._unmappings
-        watched = self._layout.versions(self._turn if is_mapped else None)
+        watched = self._layout.versions(self._part if is_mapped else None)
         self._unmappings = None if watched is None else count
         return watched
 
     def _begin_round(self) -> Versions:
         """Read all tensors, of which the optimizer may have new ones."""
-        self._turn = 0
+        self._part = 0
         self._unmappings = unmappings()
         tensors = self._tensors()
         is_same = places_of(tensors) == self._layout.places

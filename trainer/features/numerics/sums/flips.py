@@ -65,7 +65,7 @@ class Flips:
 
     def watch(self, tensors: Callable[[], list[Tensor]]) -> None:
         """Check these tensors from the beginning of training on."""
-        is_off = ProofKind.FLIP in self._assignment.megatron.scrutiny.off
+        is_off = ProofKind.FLIP in self._assignment.megatron.check_level.off
         if self._assignment.config.rerun.enabled and not is_off:
             self._sums = OptimizerSums(tensors)
             hooks.attach(self._sums)

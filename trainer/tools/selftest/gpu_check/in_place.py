@@ -19,7 +19,7 @@ from everstep.elastic.protocol.journal.checkpoints import CheckpointEntry
 from everstep.elastic.protocol.journal.recovery import RanksKeptEntry, RecoveryCheckedEntry
 from everstep.elastic.protocol.recovery_checks import CheckOutcome, RecoveryKind
 from everstep.elastic.run_files.lines import read_journal
-from everstep.trainer.features.in_place.communicators import detour
+from everstep.trainer.features.in_place.communicators import hierarchical
 from everstep.trainer.launch.exit_codes import ExitCode
 from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
 from everstep.trainer.tools.selftest.gpu_check.records import Records
@@ -108,7 +108,7 @@ def fewer_connections(session: Session) -> Iterator[Row]:
     job = _train(session, "connections", 6, [{"phase": "optimizer"}], dropping, replicas=3)
     yield from _survival(session, job, [4])
     new = sum(it.communicators - it.kept_communicators for it in job.recoveries)
-    expected = 2 if detour.IS_POSSIBLE else 3
+    expected = 2 if hierarchical.IS_POSSIBLE else 3
     yield promise("only the groups across replicas connect again", new == expected, new)
 
 

@@ -17,10 +17,10 @@ import psutil
 from everstep.elastic.run_files.output import STDERR, STDOUT
 from everstep.trainer.tools.emulator.sharing import shared_gpus
 from everstep.trainer.tools.selftest.commands import progress
-from everstep.trainer.tools.selftest.gpu_check import launchers, remedies, turns
+from everstep.trainer.tools.selftest.gpu_check import launchers, remedies, scheduling
 from everstep.trainer.tools.selftest.gpu_check.results import Results, row_of_error
+from everstep.trainer.tools.selftest.gpu_check.scheduling import Slot
 from everstep.trainer.tools.selftest.gpu_check.session import Check, Machine, Row, Session, needs
-from everstep.trainer.tools.selftest.gpu_check.turns import Turn
 from everstep.trainer.tools.selftest.offspring import no_offspring
 
 QUIET_SECONDS: Final = 30.0
@@ -32,36 +32,38 @@ def run_checks(
     checks: Mapping[str, Check], machine: Machine, results: Results, deadline: float
 ) -> Iterator[str]:
     """Run the checks, and yield each one's name as it ends. The caller must kill what is left."""
-    waiting = deque(turns.turns_of(checks, machine))
+    waiting = deque(scheduling.slots_of(checks, machine))
     cores = len(os.sched_getaffinity(0))
-    room = turns.room_for_ranks(cores, psutil.virtual_memory().available, machine.free_bytes)
-    running: dict[Connection, tuple[Turn, multiprocessing.process.BaseProcess]] = {}
+    room = scheduling.room_for_ranks(cores, psutil.virtual_memory().available, machine.free_bytes)
+    running: dict[Connection, tuple[Slot, multiprocessing.process.BaseProcess]] = {}
     first_gpu = 0
     while waiting or running:
-        while waiting and turns.may_begin(waiting[0], [it for it, _ in running.values()], room):
-            turn = waiting.popleft()
-            folder = results.folder / re.sub(r"\W+", "-", turn.name)
-            session = Session(machine, folder, deadline, turn.gpus, turn.is_alone)
-            progress(f"Check {len(checks) - len(waiting)} of {len(checks)} begins: {turn.name}")
-            results.begin(turn.name, folder)
+        while waiting and scheduling.may_begin(
+            waiting[0], [it for it, _ in running.values()], room
+        ):
+            slot = waiting.popleft()
+            folder = results.folder / re.sub(r"\W+", "-", slot.name)
+            session = Session(machine, folder, deadline, slot.gpus, slot.is_alone)
+            progress(f"Check {len(checks) - len(waiting)} of {len(checks)} begins: {slot.name}")
+            results.begin(slot.name, folder)
             rows, sender = multiprocessing.Pipe(duplex=False)
-            given = checks[turn.name], session, 0 if turn.is_alone else first_gpu, sender
+            given = checks[slot.name], session, 0 if slot.is_alone else first_gpu, sender
             process = multiprocessing.get_context("fork").Process(target=_run, args=given)
             process.start()
             sender.close()
-            running[rows] = turn, process
-            first_gpu += turn.gpus
+            running[rows] = slot, process
+            first_gpu += slot.gpus
         if not (ready := wait(list(running), QUIET_SECONDS)):
             progress(f"Still running: {'; '.join(it.name for it, _ in running.values())}")
         for rows in [it for it in running if it in ready]:
-            turn, running_process = running[rows]
+            slot, running_process = running[rows]
             try:
-                results.add(turn.name, rows.recv())
+                results.add(slot.name, rows.recv())
             except EOFError:
                 running_process.join()
                 del running[rows]
-                results.end(turn.name, running_process.exitcode or 0)
-                yield turn.name
+                results.end(slot.name, running_process.exitcode or 0)
+                yield slot.name
 
 
 def _run(check: Check, session: Session, first_gpu: int, rows: Connection) -> None:
@@ -86,7 +88,7 @@ def _run(check: Check, session: Session, first_gpu: int, rows: Connection) -> No
 def _rows_of(check: Check, session: Session) -> Iterator[Row]:
     if check.needs_megatron and not launchers.has_megatron_training():
         yield needs(launchers.NEEDED, remedies.MEGATRON)
-    elif not turns.can_run(session.gpus, session.machine):
+    elif not scheduling.can_run(session.gpus, session.machine):
         yield needs(f"{session.gpus} GPUs", remedies.MORE_GPUS)
     else:
         yield from check.run(session)

@@ -15,7 +15,7 @@ from everstep.trainer.hooks.wrapping import wrap
 
 
 class Forked:
-    """Each replica has its own seed, and tells the data set when an epoch of 5 turns begins."""
+    """Each replica has its own seed, and tells the data set when an epoch of 5 rounds begins."""
 
     micro_batch_size = 1
 
@@ -76,15 +76,15 @@ def test_an_iteration_ends_with_each_epoch_so_that_a_loader_restarts_its_workers
 
 
 class InOrder:
-    """Of 12 samples, it gives a replica of 3 so many `turns` at a time."""
+    """Of 12 samples, it gives a replica of 3 so many `rounds` at a time."""
 
     micro_batch_size = 1
 
-    def __init__(self, consumed, turns, replica):
-        self.consumed_samples, self.turns, self.replica = consumed, turns, replica
+    def __init__(self, consumed, rounds, replica):
+        self.consumed_samples, self.rounds, self.replica = consumed, rounds, replica
 
     def __iter__(self):
-        stride = 3 * self.turns
+        stride = 3 * self.rounds
         for first in range(self.consumed_samples, 12 - stride + 1, stride):
             yield [*range(first + self.replica, first + stride, 3)]
 

@@ -177,14 +177,14 @@ def test_a_job_without_a_compiler_is_warned_once(monkeypatch, capsys):
     assert "needs Triton and a C compiler" in state.sums.why_off
 
 
-TURNS = 3
+PARTS = 3
 
 
 @pytest.fixture
 def many(monkeypatch):
     """A state with more tensors than are watched, in the second step of a round."""
     monkeypatch.setattr(feature, "unmappings", lambda: 0)
-    state = State(shapes=[(4,)] * TURNS * WATCHED)
+    state = State(shapes=[(4,)] * PARTS * WATCHED)
     # Rounds also begin with the renewals whose number is a power of two.
     for _ in range(16):
         state.sums.renew()
@@ -218,7 +218,7 @@ def test_after_fused_updates_a_flip_in_any_tensor_is_found_at_once(many):
 def test_after_counted_updates_each_tensor_shows_a_flip_once_per_round(many):
     for number in 0, WATCHED, -1:
         found = []
-        for _ in range(TURNS):
+        for _ in range(PARTS):
             torch._foreach_add_(many.tensors, 1)
             many.sums.renew()
             flip(many.tensors[number], 1, 7)
@@ -275,7 +275,7 @@ def test_a_replaced_tensor_is_checked_after_the_next_update_and_a_new_one_within
     flip(many.tensors[0], 1, 7)
     assert many.check() == Flip(torch.float32, 7)
     many.tensors.append(torch.ones(3))
-    for _ in range(TURNS):
+    for _ in range(PARTS):
         many.sums.renew()
     flip(many.tensors[-1], 1, 9)
     assert many.check() == Flip(torch.float32, 9)

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from everstep.elastic.config.numerics import RerunConfig
-from everstep.elastic.protocol.proofs import Scrutiny
+from everstep.elastic.protocol.proofs import CheckLevel
 from everstep.elastic.protocol.topology import Member
 from everstep.health.events import DeviceId
 from everstep.trainer.adapter.features import name_in_bans
@@ -40,7 +40,7 @@ class Job:
         self.reruns.evidence.mean_loss.return_value = 4.0
         plan = Mock(pending_rerun=rerun, resume_step=0, megatron_rank=int)
         plan.whole_placement = list(enumerate(WORKERS))
-        config, setup = Mock(rerun=RerunConfig(**settings)), Mock(scrutiny=Scrutiny())
+        config, setup = Mock(rerun=RerunConfig(**settings)), Mock(check_level=CheckLevel())
         self.ranks = [
             Replays(
                 Mock(rank=rank, plan=plan, config=config, megatron=setup),
@@ -60,11 +60,11 @@ class Job:
         self._barrier.wait()
         return Mock(result=lambda: result)
 
-    def run(self, first, *replays, number=20, is_redone=True, **facts):
+    def run(self, first, *replays, number=20, is_redone=True, **traits):
         """Let rank 1 have these results, and return how many replays and redos each rank made."""
-        facts = {"number": number, "has_own_code": False, "why_impossible": ""} | facts
+        traits = {"number": number, "has_own_code": False, "why_impossible": ""} | traits
         steps = [
-            Mock(first=runs[0], replay=Mock(side_effect=runs[1:]), **facts)
+            Mock(first=runs[0], replay=Mock(side_effect=runs[1:]), **traits)
             for runs in ([NORMAL] * 5, [first, *replays])
         ]
         for step in steps:
@@ -131,9 +131,9 @@ def test_the_gpu_with_the_proofs_is_blamed_and_not_the_one_with_the_spike():
     assert job.reruns.step_spoiled.call_args.args[2][:3] == ("persistent", "redo", (WORKERS[0],))
 
 
-@pytest.mark.parametrize("facts", [{"has_own_code": True}, {"why_impossible": "it is"}])
-def test_no_rank_replays_what_one_of_them_must_not(facts):
-    assert Job().run(SPIKE, **facts) == (0, 0)
+@pytest.mark.parametrize("traits", [{"has_own_code": True}, {"why_impossible": "it is"}])
+def test_no_rank_replays_what_one_of_them_must_not(traits):
+    assert Job().run(SPIKE, **traits) == (0, 0)
 
 
 def test_a_rerun_from_a_snapshot_is_not_replayed():
@@ -141,10 +141,10 @@ def test_a_rerun_from_a_snapshot_is_not_replayed():
     assert [rank.fires(step, inf, has_own_code=False) for step in (19, 20)] == [True, False]
 
 
-@pytest.mark.parametrize("facts", [(True, True), (True, False), (False, False)])
-def test_ranks_with_different_installations_get_the_same_answer(facts):
+@pytest.mark.parametrize("traits", [(True, True), (True, False), (False, False)])
+def test_ranks_with_different_installations_get_the_same_answer(traits):
     with ThreadPoolExecutor(2) as threads:
-        assert {*threads.map(Replays.holds_everywhere, Job().ranks, facts)} == {all(facts)}
+        assert {*threads.map(Replays.holds_everywhere, Job().ranks, traits)} == {all(traits)}
 
 
 def raised_by_replay(error):

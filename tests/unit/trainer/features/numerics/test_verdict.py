@@ -58,7 +58,9 @@ def test_the_first_row_that_applies_gives_the_verdict(replays, expected):
         pytest.param([NORMAL, NORMAL_AGAIN], Verdict.TRANSIENT, id="gone twice"),
         pytest.param([NORMAL, WORSE, NORMAL, NORMAL_AGAIN], Verdict.TRANSIENT, id="both outvoted"),
         pytest.param(
-            [NORMAL._replace(has_stranger=True), NORMAL_AGAIN], Verdict.UNPROVEN, id="generator"
+            [NORMAL._replace(has_untracked_state=True), NORMAL_AGAIN],
+            Verdict.UNPROVEN,
+            id="generator",
         ),
     ],
 )

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 import everstep
-from everstep.trainer.tools.selftest.gpu_check import catalog, turns
+from everstep.trainer.tools.selftest.gpu_check import catalog, scheduling
 from everstep.trainer.tools.selftest.gpu_check.diagnostics import LOG_BYTES
 from everstep.trainer.tools.selftest.gpu_check.results import Results
 from everstep.trainer.tools.selftest.gpu_check.session import (
@@ -152,7 +152,7 @@ def test_the_file_is_complete_whenever_the_command_is_killed(found, reported):
 
 
 def test_checks_run_side_by_side_and_a_crash_fails_only_its_own(found, monkeypatch):
-    monkeypatch.setattr(turns, "room_for_ranks", lambda *_: 2)
+    monkeypatch.setattr(scheduling, "room_for_ranks", lambda *_: 2)
 
     def waits(session):
         until((found.folder / "began").exists)
@@ -191,24 +191,24 @@ def test_a_time_is_measured_only_with_a_real_gpu_for_each_rank(machine, gpus, is
 
 
 def test_the_whole_main_path_begins_at_once_on_one_large_gpu():
-    first, *others = turns.turns_of(catalog.select([]), ONE_GPU)
-    room = turns.room_for_ranks(16, 120 << 30, ONE_GPU.free_bytes)
+    first, *others = scheduling.slots_of(catalog.select([]), ONE_GPU)
+    room = scheduling.room_for_ranks(16, 120 << 30, ONE_GPU.free_bytes)
     running = [first]
-    while turns.may_begin(others[0], running, room):
+    while scheduling.may_begin(others[0], running, room):
         running.append(others.pop(0))
     assert [it.name for it in running] == [*catalog.MAIN_PATH]
-    assert all(turns.can_run(it.gpus, ONE_GPU) for it in running)
+    assert all(scheduling.can_run(it.gpus, ONE_GPU) for it in running)
 
 
 def test_a_timed_check_gets_eight_gpus_to_itself():
-    by_name = {it.name: it for it in turns.turns_of(catalog.select([]), EIGHT_GPUS)}
+    by_name = {it.name: it for it in scheduling.slots_of(catalog.select([]), EIGHT_GPUS)}
     assert by_name["guest"] == ("guest", 8, True)
-    assert not turns.may_begin(by_name["guest"], [by_name["profile"]], room=64)
-    assert not turns.may_begin(by_name["profile"], [by_name["guest"]], room=64)
+    assert not scheduling.may_begin(by_name["guest"], [by_name["profile"]], room=64)
+    assert not scheduling.may_begin(by_name["profile"], [by_name["guest"]], room=64)
 
 
 def test_a_check_that_needs_more_room_than_there_is_runs_alone():
-    assert turns.may_begin(turns.Turn("guest", 4, False), [], room=0)
+    assert scheduling.may_begin(scheduling.Slot("guest", 4, False), [], room=0)
 
 
 def test_checks_keep_their_order_and_a_misspelled_name_is_refused():

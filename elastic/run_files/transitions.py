@@ -36,21 +36,21 @@ class Cause(StrEnum):
     OWN_CHANGES = "own_changes"
 
 
-class TurnKind(StrEnum):
-    """What a run did at a turn."""
+class TransitionKind(StrEnum):
+    """What a run did at a transition."""
 
     PLAN = "plan"
     END = "end"
     VANISH = "vanish"
-    """The launch has not recorded its end, and the turn has the time of its last sign of life."""
+    """The launch has not recorded its end, so this has the time of its last sign of life."""
     RELAUNCH = "relaunch"
 
 
-class Turn(msgspec.Struct, array_like=True):
+class Transition(msgspec.Struct, array_like=True):
     """A plan, an end or a relaunch."""
 
     at: float
-    kind: TurnKind
+    kind: TransitionKind
     cause: Cause | None = None
     """The cause unless an incident came first, or None if the journal names none."""
     generation: int = 0
@@ -65,10 +65,10 @@ class Turn(msgspec.Struct, array_like=True):
 
 
 @dataclass(slots=True)
-class Turns:
-    """The turns of a run since its first plan."""
+class Transitions:
+    """The transitions of a run since its first plan."""
 
-    all: list[Turn] = field(default_factory=list)
+    all: list[Transition] = field(default_factory=list)
     rollbacks_by_user: list[float] = field(default_factory=list)
     """The times at which steps were taken back because of `everstep rollback`."""
     _asked: Cause | None = None
@@ -86,7 +86,7 @@ class Turns:
         cause = self._asked or (Cause.QUEUE if plan.action == Action.RESIZE else None)
         missing = 0.0 if plan.throughput >= FULL else 1.0 - plan.throughput
         gpus = positions or workers
-        if missing and (not self.all or self.all[-1].kind is TurnKind.RELAUNCH):
+        if missing and (not self.all or self.all[-1].kind is TransitionKind.RELAUNCH):
             # The journal has no positions for the GPUs that a launch has never had.
             gpus = max(
                 gpus, min(workers, round(gpus / plan.throughput) if missing < 1 else workers)
@@ -95,7 +95,9 @@ class Turns:
             gpus = max(gpus, self.all[-1].gpus)
         self._replicas = plan.full_replicas or 0
         self.all.append(
-            Turn(plan.at, TurnKind.PLAN, cause, plan.generation, gpus, missing, dict(lost))
+            Transition(
+                plan.at, TransitionKind.PLAN, cause, plan.generation, gpus, missing, dict(lost)
+            )
         )
         self._asked = None
 
@@ -105,14 +107,14 @@ class Turns:
             return
         match entry:
             case FinishEntry():
-                self.all.append(Turn(entry.at, TurnKind.END, _cause_of_end(entry)))
+                self.all.append(Transition(entry.at, TransitionKind.END, _cause_of_end(entry)))
             case RestartEntry():
-                if self.all[-1].kind is not TurnKind.END:
+                if self.all[-1].kind is not TransitionKind.END:
                     # Unless an incident says that it was killed, it was told to end, and has saved.
                     at = min(max(last_at, entry.trained_at or 0.0), entry.at)
                     cause = Cause.OWN_CHANGES if self._is_stopping else Cause.QUEUE
-                    self.all.append(Turn(at, TurnKind.VANISH, cause))
-                self.all.append(Turn(entry.at, TurnKind.RELAUNCH))
+                    self.all.append(Transition(at, TransitionKind.VANISH, cause))
+                self.all.append(Transition(entry.at, TransitionKind.RELAUNCH))
                 self._asked = None
                 self._is_stopping = False
             case UserRequestEntry(command="stop"):
@@ -147,10 +149,10 @@ class Turns:
 
     def _claim(self, generation: int, *, is_reverted: bool = False) -> None:
         """Note that a recent plan has carried out a user's request."""
-        for turn in self.all[-2:]:
-            if turn.generation == generation:
-                turn.cause = Cause.OWN_CHANGES
-                turn.is_reverted = is_reverted
+        for transition in self.all[-2:]:
+            if transition.generation == generation:
+                transition.cause = Cause.OWN_CHANGES
+                transition.is_reverted = is_reverted
 
 
 def _cause_of_end(finish: FinishEntry) -> Cause | None:

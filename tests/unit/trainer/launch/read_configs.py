@@ -4,7 +4,7 @@ from everstep.trainer.config.file import merged
 from everstep.trainer.config.script import Script
 from everstep.trainer.launch.reading.flags import Flags, config_of_flags
 
-FACTS = {
+DERIVED = {
     "script": {"world_size": 8},
     "parallel": {"tensor": 2, "pipeline": 1, "replicas": 4},
     "megatron": {},
@@ -20,7 +20,7 @@ FACTS = {
 
 
 def config_of(changes):
-    return config_of_flags(Script("/train.py", (), 8), Flags(merged(FACTS, changes), [], (), ()))
+    return config_of_flags(Script("/train.py", (), 8), Flags(merged(DERIVED, changes), [], (), ()))
 
 
 def loads(**flags):

@@ -1,13 +1,13 @@
 """Spares a recovery the communicator of all ranks, which is the slowest one to connect.
 
 Megatron needs it for barriers, the gradient norm, a few small values and a save's plans. These go
-through a `Grid` instead, whose communicators a step needs anyway. A sum then rounds differently,
-so only a job whose bits have already changed on fewer replicas takes the detour.
+through a `Grid` instead, in two stages, on communicators that a step needs anyway. Such a
+hierarchical sum rounds differently, so it is only for jobs whose bits fewer replicas have changed.
 
 Any other operation connects the job-wide communicator after all. Each rank decides alone, but only
 by what is the same on all of them.
 
-The detour lasts until the next launch, and is never taken with --deterministic-mode or torch 2.7.
+This lasts until the next launch, and never applies with --deterministic-mode or torch 2.7.
 At TP2 with the distributed optimizer, a rank thus connects five communicators at the start, one
 when a replica leaves, and two when it returns. Userbuffers still connect a group of all ranks of
 their own.
@@ -33,7 +33,7 @@ IS_POSSIBLE: Final = hasattr(dist.AllreduceOptions, "asyncOp")
 """Before 2.8, torch does not tell a group whether the caller waits at once."""
 
 
-class Detour:
+class HierarchicalCollectives:
     """Launches through `gate` for one `rank` of a world of `size`."""
 
     def __init__(self, gate: Gate, rank: int, size: int) -> None:
@@ -60,7 +60,7 @@ class Detour:
     def launch(
         self, group: Any, name: str, method: Callable[..., Any], /, *args: Any, **kwargs: Any
     ) -> Any:
-        """Run a group's method as the gate does, but by the detour where that is possible."""
+        """Run a group's method as the gate does, but in two stages where that is possible."""
         if name == SHUTDOWN and group in self._legs.values():
             self.job_wide.clear()
         if name != SHUTDOWN and (communicator := self.job_wide.get(group)):
@@ -79,7 +79,7 @@ class Detour:
         return Grid(self._rank, rows, columns, self._legs[REPLICA], self._legs[ACROSS_REPLICAS])
 
     def _take(self, name: str, *arguments: Any) -> bool:
-        """Run an operation by the detour, or return False."""
+        """Run an operation in two stages, or return False."""
         options = arguments[-1] if arguments else None
         is_plain = not getattr(options, "asyncOp", True) and not self._gate.has_open_batch
         is_training = threading.current_thread() is threading.main_thread()

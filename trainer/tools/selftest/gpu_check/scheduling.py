@@ -14,7 +14,7 @@ HOST_BYTES: Final = 6 << 30
 """What one rank may need, with its standby process and its snapshots."""
 
 
-class Turn(NamedTuple):
+class Slot(NamedTuple):
     """A check with so many `gpus`, which are shared if the machine has fewer."""
 
     name: str
@@ -23,16 +23,16 @@ class Turn(NamedTuple):
     """Whether nothing else may run meanwhile."""
 
 
-def turns_of(checks: Mapping[str, Check], machine: Machine) -> list[Turn]:
-    """Return the turns in order. Each check gets the first of its sizes that needs no sharing."""
+def slots_of(checks: Mapping[str, Check], machine: Machine) -> list[Slot]:
+    """Return the slots in order. Each check gets the first of its sizes that needs no sharing."""
     cards = len(machine.cards)
-    turns = []
+    slots = []
     for name, check in checks.items():
         # Further emulated GPUs would only take more time.
         fitting = () if machine.is_emulated else (it for it in check.gpus if it <= cards)
         gpus = next(iter(fitting), check.gpus[-1])
-        turns.append(Turn(name, gpus, len(checks) == 1 or (check.is_timed and gpus <= cards)))
-    return turns
+        slots.append(Slot(name, gpus, len(checks) == 1 or (check.is_timed and gpus <= cards)))
+    return slots
 
 
 def can_run(gpus: int, machine: Machine) -> bool:
@@ -45,8 +45,8 @@ def room_for_ranks(cores: int, host_bytes: int, gpu_bytes: int) -> int:
     return min(cores, host_bytes // HOST_BYTES, gpu_bytes // GPU_BYTES)
 
 
-def may_begin(turn: Turn, running: Collection[Turn], room: int) -> bool:
+def may_begin(slot: Slot, running: Collection[Slot], room: int) -> bool:
     """Return whether a check may join those that are running. One alone always may."""
-    together = turn, *running
+    together = slot, *running
     fits = sum(it.gpus for it in together) <= room
     return not running or (fits and not any(it.is_alone for it in together))

@@ -25,7 +25,7 @@ from everstep.elastic.run_files.polling import Changes
 VARIABLE = "_EVERSTEP_LAUNCH"
 
 
-class LaunchFacts(msgspec.Struct, frozen=True):
+class LaunchInfo(msgspec.Struct, frozen=True):
     """The outcome of a rendezvous in `folder`, as far as the controller needs it."""
 
     folder: str
@@ -36,29 +36,29 @@ class LaunchFacts(msgspec.Struct, frozen=True):
     """Why the nodes have met again, if they have."""
 
     def variables(self) -> dict[str, str]:
-        """Return the facts for the controller's environment."""
+        """Return this as variables of the controller's environment."""
         return {VARIABLE: msgspec.json.encode(self).decode()}
 
 
 def have_met_again(environment: Mapping[str, str]) -> bool:
     """Return whether a controller's `environment` says that the nodes have met again."""
-    facts = environment.get(VARIABLE)
-    return bool(facts and msgspec.json.decode(facts, type=LaunchFacts).reason)
+    info = environment.get(VARIABLE)
+    return bool(info and msgspec.json.decode(info, type=LaunchInfo).reason)
 
 
-def with_launch_facts(run: RunSpec, environment: Mapping[str, str]) -> RunSpec:
-    """Add the facts in a controller's `environment` to its job, if there are any."""
+def with_launch_info(run: RunSpec, environment: Mapping[str, str]) -> RunSpec:
+    """Add the `LaunchInfo` in a controller's `environment` to its job, if there is one."""
     if VARIABLE not in environment:
         return run
-    facts = msgspec.json.decode(environment[VARIABLE], type=LaunchFacts)
-    folder = StartFolder(Path(facts.folder))
+    info = msgspec.json.decode(environment[VARIABLE], type=LaunchInfo)
+    folder = StartFolder(Path(info.folder))
     restart = run.restart
-    if restart is not None and facts.reason:
-        entry = msgspec.structs.replace(restart.entry, reason=facts.reason)
+    if restart is not None and info.reason:
+        entry = msgspec.structs.replace(restart.entry, reason=info.reason)
         restart = replace(restart, entry=entry)
     return replace(
         run,
-        shape=replace(run.shape, launched=facts.nodes, bad_hosts=facts.bad_hosts),
+        shape=replace(run.shape, launched=info.nodes, bad_hosts=info.bad_hosts),
         restart=restart,
         is_superseded=_successor_check(folder),
     )

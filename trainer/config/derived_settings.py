@@ -1,4 +1,4 @@
-"""Exchanges the *facts* of a job: the settings that follow from its script."""
+"""Exchanges a job's *derived settings*, which follow from its script."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any, Final
 from everstep.elastic.config.base import CONTROL_CHARACTERS, LONGEST_TEXT, MAX_STEPS
 from everstep.elastic.protocol.messages import Relaunch
 from everstep.trainer.config.file import ConfigError, explained, merged
-from everstep.trainer.config.from_flags import is_fact
+from everstep.trainer.config.from_flags import is_derived
 from everstep.trainer.config.megatron import is_same_folder, reason_in
 from everstep.trainer.config.run import RunConfig
 
@@ -25,10 +25,10 @@ _NEED_HOOKS: Final = (
 """The user's settings that a job gives up with its hooks, once it has nothing left to skip."""
 
 
-def facts_without_hooks(
+def derived_without_hooks(
     ranks: int, why: str, save: str | None = None, *, resumes: bool = False
 ) -> Sections:
-    """Return the facts of a job that everstep can only restart, with a replica for each rank.
+    """Return the derived settings of a job that everstep can only restart: a replica per rank.
 
     If its --save is known, `resumes` says whether the command loads the newest checkpoint there.
     """
@@ -51,45 +51,45 @@ def facts_without_hooks(
     }
 
 
-def facts_in(settings: Mapping[str, Any]) -> Sections:
-    """Return the facts among a job's settings, such as those in a run's config.yaml."""
-    facts: Sections = {"script": {"world_size": settings["script"]["world_size"]}}
+def derived_in(settings: Mapping[str, Any]) -> Sections:
+    """Return the derived ones among a job's settings, such as those in a run's config.yaml."""
+    derived: Sections = {"script": {"world_size": settings["script"]["world_size"]}}
     for section in "parallel", "megatron", "train", "checkpoint":
         values = settings.get(section, {}).items()
-        facts[section] = {name: it for name, it in values if is_fact(f"{section}.{name}")}
-    if facts["checkpoint"].get("every_steps") is None:
-        facts["checkpoint"]["every_seconds"] = None
-    return facts
+        derived[section] = {name: it for name, it in values if is_derived(f"{section}.{name}")}
+    if derived["checkpoint"].get("every_steps") is None:
+        derived["checkpoint"]["every_seconds"] = None
+    return derived
 
 
 def settings_of_hooks(settings: Mapping[str, Any]) -> Sections:
     """Return those of a job's settings that change when it loses its hooks."""
-    found = facts_in(settings)
+    found = derived_in(settings)
     for section, name in _NEED_HOOKS:
         found.setdefault(section, {})[name] = settings[section][name]
     return found
 
 
-def facts_for_size(earlier: Mapping[str, Any], ranks: int) -> Sections | None:
-    """Return the facts of a run with hooks for so many ranks, if these make whole replicas."""
-    facts = facts_in(earlier)
-    facts["megatron"].pop("facts_from", None)
-    parallel = facts["parallel"]
-    facts["script"]["world_size"] = ranks
+def derived_for_size(earlier: Mapping[str, Any], ranks: int) -> Sections | None:
+    """Return a hooked run's derived settings for so many ranks, if these make whole replicas."""
+    derived = derived_in(earlier)
+    derived["megatron"].pop("facts_from", None)
+    parallel = derived["parallel"]
+    derived["script"]["world_size"] = ranks
     parallel["replicas"], rest = divmod(ranks, parallel["tensor"] * parallel["pipeline"])
-    return facts if ranks and not rest else None
+    return derived if ranks and not rest else None
 
 
-def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
-    """Return the job with these `facts` in place of all its own. Raises ConfigError."""
+def with_derived(config: RunConfig, derived: Sections, source: str) -> RunConfig:
+    """Return the job with these `derived` settings in place of its own. Raises ConfigError."""
     settings = config.model_dump(mode="json")
-    for section, names in facts_in(settings).items():
+    for section, names in derived_in(settings).items():
         for name in names:
             del settings[section][name]
-    if reason_in(facts, "hooks") and source != "read":
+    if reason_in(derived, "hooks") and source != "read":
         for section, name in _NEED_HOOKS:
             del settings[section][name]
-    settings = merged(settings, facts)
+    settings = merged(settings, derived)
     settings["megatron"]["facts_from"] = source
     with explained(f"The job that the ranks have found in {config.script.path}"):
         # The dump has no password.
@@ -97,12 +97,12 @@ def with_facts(config: RunConfig, facts: Sections, source: str) -> RunConfig:
 
 
 def relaunched(config: RunConfig, request: Relaunch) -> RunConfig:
-    """Return the job that `request` asks for, whatever facts it had so far. Raises ConfigError."""
+    """Return the job that `request` asks for, whatever was derived so far. Raises ConfigError."""
     if request.settings:
         settings = json.loads(request.settings)
-        return with_facts(config, settings, settings["megatron"].get("facts_from", "read"))
-    if request.facts:
-        return with_facts(config, json.loads(request.facts), "ranks")
+        return with_derived(config, settings, settings["megatron"].get("facts_from", "read"))
+    if request.derived:
+        return with_derived(config, json.loads(request.derived), "ranks")
     return _without_hooks(config, request.reason, "ranks", request.error)
 
 
@@ -120,9 +120,9 @@ def _without_hooks(config: RunConfig, why: str, source: str, error: str = "") ->
         save = config.checkpoint.location
         load = config.megatron.load
         resumes = is_same_folder(load.folder, save) and not (load.step or load.renumbers)
-    facts = facts_without_hooks(config.parallel.devices, why, save, resumes=resumes)
-    facts["megatron"]["error_with_hooks"] = _as_setting(error) or None
-    return with_facts(config, facts, source)
+    derived = derived_without_hooks(config.parallel.devices, why, save, resumes=resumes)
+    derived["megatron"]["error_with_hooks"] = _as_setting(error) or None
+    return with_derived(config, derived, source)
 
 
 def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> RunConfig:
@@ -141,13 +141,15 @@ def with_earlier_correction(config: RunConfig, earlier: Mapping[str, Any]) -> Ru
     with suppress(ConfigError):
         if why := reason_in(earlier, "hooks"):
             return _without_hooks(config, why, "earlier_ranks")
-        if facts := facts_for_size(earlier, config.parallel.devices):
-            return with_facts(config, facts, "earlier_ranks")
+        if derived := derived_for_size(earlier, config.parallel.devices):
+            return with_derived(config, derived, "earlier_ranks")
     return config
 
 
-def with_facts_of(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
-    """Give a process that joins a job with these `settings` that job's facts."""
+def with_derived_of(config: RunConfig, settings: Mapping[str, Any]) -> RunConfig:
+    """Give a process that joins a job the derived ones among that job's `settings`."""
     if not config.script.is_command_of(settings):
         return config
-    return with_facts(config, facts_in(settings), settings["megatron"].get("facts_from", "read"))
+    return with_derived(
+        config, derived_in(settings), settings["megatron"].get("facts_from", "read")
+    )

@@ -44,17 +44,17 @@ _NEWER_FLAGS: Final = (
 """The flags that everstep reads, and whose absence means that Megatron lacks their feature."""
 
 
-class Facts(NamedTuple):
+class Derivation(NamedTuple):
     """The sections of the job file that follow from the flags, and notes for the user."""
 
     settings: dict[str, dict[str, Any]]
     notes: list[str]
 
 
-def facts_of(
+def derive_settings(
     args: Namespace, grids: Grids, script: Script, *, execs: int, torch_lacks: str
-) -> Facts:
-    """Return the facts of a script whose flags `FinalFlags` has reported. Raises InputRefused.
+) -> Derivation:
+    """Return the settings of a script whose flags `FinalFlags` has reported. Raises InputRefused.
 
     The script has executed a new Python `execs` times. `torch_lacks` says why this torch cannot
     recover in place, or is "".
@@ -87,7 +87,7 @@ def facts_of(
     add_grids(settings, reasons, args, grids)
     if reasons := {feature: why for feature, why in reasons.items() if why}:
         settings["megatron"]["why_not"] = reasons
-    return Facts(settings, notes)
+    return Derivation(settings, notes)
 
 
 def ranks_together(args: Namespace) -> int:
