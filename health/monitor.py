@@ -24,7 +24,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from everstep.health.formatting import duration, gist
-from everstep.health.probes.base import HardwareProbe, ProbeAbsent
+from everstep.health.hardware_probe import HardwareProbe, ProbeAbsent
 from everstep.health.signals import HardwareSignal, ProbeChange, ProbeState
 
 PATIENCE_SECONDS = 1.0

@@ -20,8 +20,8 @@ from everstep.elastic.faults.hardware import signs_of
 from everstep.elastic.faults.schema import Fault
 from everstep.elastic.run_files.own_errors import keep_running
 from everstep.health.events import DeviceId
+from everstep.health.hardware_probe import HardwareProbe
 from everstep.health.monitor import Monitor, News
-from everstep.health.probes.base import HardwareProbe
 from everstep.health.probes.device_names import DeviceNames
 from everstep.health.probes.host import Host
 from everstep.health.probes.kernel_log import KernelLog

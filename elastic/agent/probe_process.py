@@ -22,7 +22,7 @@ from typing import NamedTuple
 from everstep.elastic.linux.system_calls import as_child
 from everstep.elastic.linux.threads import Threads
 from everstep.health.classify import describe_exit
-from everstep.health.probes.base import HardwareProbe, ProbeAbsent
+from everstep.health.hardware_probe import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import Accelerator, DeviceNames
 from everstep.health.signals import HardwareSignal
 

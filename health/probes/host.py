@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from everstep.health.probes.base import HardwareProbe
+from everstep.health.hardware_probe import HardwareProbe
 from everstep.health.probes.device_names import DeviceNames
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message, Reading

@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from everstep.health.events import DeviceId
+from everstep.health.hardware_probe import HardwareProbe, ProbeAbsent
 from everstep.health.kernel_lines import KernelLines
-from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames, driver_accelerators
 from everstep.health.signals import HardwareSignal
 

@@ -18,8 +18,8 @@ from os.path import commonpath
 from pathlib import Path
 
 from everstep.health.events import DeviceId
+from everstep.health.hardware_probe import HardwareProbe, ProbeAbsent
 from everstep.health.kernel_lines import pci_address
-from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames
 from everstep.health.signals import HardwareSignal, Reading
 

@@ -25,8 +25,8 @@ from typing import Any
 from uuid import UUID
 
 from everstep.health.events import DeviceId
+from everstep.health.hardware_probe import HardwareProbe, ProbeAbsent
 from everstep.health.kernel_lines import RECOVERY_ACTION_CHANGED, pci_address
-from everstep.health.probes.base import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import Accelerator, DeviceNames
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message, Reading

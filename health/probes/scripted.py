@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from everstep.health.events import DeviceId
-from everstep.health.probes.base import HardwareProbe
+from everstep.health.hardware_probe import HardwareProbe
 from everstep.health.signals import HardwareSignal, Reading
 
 REPEAT_SECONDS = 0.2

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from importlib import import_module
 
-from everstep.health.probes.base import HardwareProbe
+from everstep.health.hardware_probe import HardwareProbe
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message
 

@@ -25,8 +25,8 @@ from everstep.elastic.allocation.allocation import Allocation
 from everstep.elastic.allocation.slurm import hosts_in
 from everstep.health import pair_test
 from everstep.health.formatting import counted, duration
+from everstep.health.hardware_probe import ProbeAbsent
 from everstep.health.pair_test import Pair, PairResult, PairTest, PathKind
-from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
 from everstep.trainer.burn_in import pair_rank
 from everstep.trainer.burn_in.findings import BurnInOutcome, Finding

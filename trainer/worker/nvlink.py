@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 
 from everstep.elastic.run_files.output import say
-from everstep.health.probes.base import ProbeAbsent
+from everstep.health.hardware_probe import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
 
 VARIABLE = "EVERSTEP_NVLINK_DOMAIN"

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 
 from everstep.health.events import DeviceId
+from everstep.health.hardware_probe import ProbeAbsent
 from everstep.health.kernel_lines import KernelLines, pci_address
 from everstep.health.probes import kernel_log
-from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.device_names import Accelerator, DeviceNames, driver_accelerators
 from everstep.health.probes.kernel_log import KernelLog
 from everstep.health.rules import Section

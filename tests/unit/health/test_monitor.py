@@ -8,8 +8,8 @@ from queue import Queue
 
 import pytest
 
+from everstep.health.hardware_probe import ProbeAbsent
 from everstep.health.monitor import Monitor, News, Observed
-from everstep.health.probes.base import ProbeAbsent
 from everstep.health.probes.scripted import Scripted
 from everstep.health.rules import Section
 from everstep.health.signals import HardwareSignal, Message, ProbeChange, ProbeState, Reading

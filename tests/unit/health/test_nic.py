@@ -9,7 +9,7 @@ import pytest
 from everstep.elastic.config.device_rules import load_rules
 from everstep.health.events import DeviceId
 from everstep.health.hardware import QUIET_SECONDS, HardwareHealth
-from everstep.health.probes.base import ProbeAbsent
+from everstep.health.hardware_probe import ProbeAbsent
 from everstep.health.probes.device_names import Accelerator, DeviceNames
 from everstep.health.probes.nic import NetworkCards
 from everstep.health.signals import Reading

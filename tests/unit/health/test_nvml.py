@@ -24,7 +24,7 @@ from benchmarks.lib.fake_nvml import (
     build,
 )
 from everstep.health.events import DeviceId
-from everstep.health.probes.base import HardwareProbe, ProbeAbsent
+from everstep.health.hardware_probe import HardwareProbe, ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames
 from everstep.health.probes.nvml import Nvml, NvmlEvents, NvmlReadings, nvlink_domain
 from everstep.health.probes.user_check import UserCheck

@@ -10,7 +10,7 @@ import pytest
 from benchmarks.lib import fake_nvml
 from everstep.elastic.agent.probe_process import RELAPSE_SECONDS, ProbeProcess
 from everstep.health.events import DeviceId
-from everstep.health.probes.base import ProbeAbsent
+from everstep.health.hardware_probe import ProbeAbsent
 from everstep.health.probes.device_names import DeviceNames
 from everstep.health.probes.nvml import Nvml, NvmlEvents, NvmlReadings
 from everstep.health.probes.user_check import UserCheck

@@ -8,7 +8,7 @@ from dataclasses import replace
 from importlib.util import find_spec
 from xml.etree import ElementTree
 
-from everstep.health.probes.base import ProbeAbsent
+from everstep.health.hardware_probe import ProbeAbsent
 from everstep.health.probes.nvml import nvlink_domain
 from everstep.trainer.tools.selftest.commands import read_lines
 from everstep.trainer.tools.selftest.gpu_check import launchers, remedies
