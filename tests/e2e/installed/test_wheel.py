@@ -16,7 +16,8 @@ from tests.emulator import ROOT
 
 SOURCES = ("LICENSE", "README.md", "pyproject.toml", "setup.py")
 WHERE_IT_IMPORTS = """
-import everstep.trainer.tools.emulator.install as emulator, json, sys
+import json, sys
+from everstep.trainer.tools.emulator import install as emulator
 print(json.dumps([emulator.__file__, *sys.path]))
 """
 
