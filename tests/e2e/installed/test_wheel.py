@@ -72,7 +72,7 @@ def test_the_wheel_alone_takes_the_example_through_a_kill(prefix, tmp_path):
     in_checkout = [entry for entry in path if Path(entry).is_relative_to(ROOT)]
     assert all(Path(entry).is_relative_to(sys.prefix) for entry in in_checkout)
 
-    package = Path(emulator).parents[2]
+    package = Path(emulator).parents[3]
     assert str(package) in "".join(everstep("--help").split())
     for pattern in "docs/*.md", "deploy/prometheus/*", "deploy/grafana/*":
         shipped = {each.name for each in package.glob(pattern)}
