@@ -35,6 +35,13 @@ def test_picture_shows_the_rooms_and_imports_of_the_code() -> None:
     )
 
 
+def test_the_architecture_page_lists_all_modules() -> None:
+    script = runpy.run_path(str(ROOT / "docs" / "draw_architecture.py"))
+    assert script["PAGE"].read_text(encoding="utf-8") == script["page"](), (
+        "docs/architecture.md is stale. Run `python docs/draw_architecture.py`."
+    )
+
+
 @pytest.mark.parametrize("name", PAGES)
 def test_a_generated_page_is_up_to_date(name: str) -> None:
     assert (ROOT / "docs" / name).read_text(encoding="utf-8") == generate(name), (
@@ -64,7 +71,8 @@ def test_a_newcomer_reads_at_most_5000_words(cluster: str) -> None:
 
 def test_the_written_manual_has_at_most_24_pages_and_28600_words() -> None:
     pages = [ROOT / "README.md", *(it for it in ROOT.glob("docs/*.md") if it.name not in PAGES)]
-    words = {page.name: len(page.read_text(encoding="utf-8").split()) for page in pages}
+    texts = {page.name: page.read_text(encoding="utf-8") for page in pages}
+    words = {name: len(text.partition("<!-- Generated")[0].split()) for name, text in texts.items()}
     assert len(words) <= 24 and sum(words.values()) <= 28600, f"Say each thing once: {words}"
 
 
