@@ -17,6 +17,7 @@ from journals import complete
 from everstep.elastic.agent.progress import fresh_status, updated_status
 from everstep.elastic.controller.base.events import Finish
 from everstep.elastic.controller.controller import Controller
+from everstep.elastic.controller.reports import Reports
 from everstep.elastic.faults import injection
 from everstep.elastic.faults.parsing import fault_of
 from everstep.elastic.launch.job_end import wait_until_over
@@ -191,7 +192,7 @@ def unconnected(store: MemoryStore, run_dir: Path) -> Standby:
 
 def test_a_step_is_written_although_the_first_leader_fails_on_it_at_once(tmp_path, monkeypatch):
     monkeypatch.setattr(term, "POSITION_SECONDS", 600)
-    plant_bug(monkeypatch, Controller, "_record_step")
+    plant_bug(monkeypatch, Reports, "_record_step")
     reports = NodeProgress(0, tuple(step_done(1, each, 0, 10.0) for each in running().ranks))
 
     async def main():
