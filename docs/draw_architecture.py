@@ -130,7 +130,7 @@ BOXES: Mapping[str, Box] = {
     f"{DETAIL}.checkpoints": Box(2.6, 0, "saves and loads"),
     f"{DETAIL}.steps": Box(2, 1, "Megatron's loop"),
     f"{DETAIL}.reduced_tp": Box(0.8, 1, "replicas that lost GPUs"),
-    f"{DETAIL}.numerics": Box(1.4, 2, "wrong numbers"),
+    f"{DETAIL}.numerics": Box(1.4, 2, "NaNs, spikes, SDC"),
     f"{DETAIL}.inputs": Box(2.6, 2, "flags, data, world"),
     f"{DETAIL}.fewer_replicas": Box(2, 3, "shrinking a job"),
     f"{DETAIL}.warm_up": Box(3.2, 3, "warm spares"),

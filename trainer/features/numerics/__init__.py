@@ -1,4 +1,4 @@
-"""Finds wrong numbers, and tells a bad GPU from bad data.
+"""Finds wrong results, and tells a bad GPU from bad data.
 
 A step with a NaN or a loss spike is replayed before its update (`replays`), or run again from a
 snapshot (`reruns`). `products`, `recomputation` and `sums` look for silent errors, whose `proofs`

@@ -1,4 +1,4 @@
-"""All that a rank of a full replica does about wrong numbers, at each point of its steps.
+"""All that a rank of a full replica does about wrong results, at each point of its steps.
 
 The ranks learn a step's loss and gradient norm from a vote, one step late. If it is a NaN, or the
 user's policy objects to it, the step's snapshot is withheld, and the ranks abandon both steps. Only
@@ -57,7 +57,7 @@ class Steps(Protocol):
 
 
 class NumericsGuard:
-    """Keeps wrong numbers out of a rank's snapshots, saves and evaluations, during one plan.
+    """Keeps wrong results out of a rank's snapshots, saves and evaluations, during one plan.
 
     Create it before the script runs. All ranks must call the methods together, except `receive`.
     """

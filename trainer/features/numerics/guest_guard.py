@@ -1,4 +1,4 @@
-"""What a rank of a guest does about wrong numbers: it checks products, and traces a NaN to a GPU.
+"""What a rank of a guest does about wrong results: it checks products, and traces a NaN to a GPU.
 
 Megatron cannot rerun a step in a guest, so the controller repeats it in a new plan, in which the
 guest records checksums. If these point to one GPU, and again in a third run, the full replicas run
