@@ -58,7 +58,7 @@ class TrainingOn:
         job = self._job
         before = job.plan
         resting = self._in_place.resting()
-        if before is None or not resting or not self._may_shrink(situation):
+        if before is None or not resting or not self._may_shrink(situation, restart.state.step):
             return None
         hoped = plan_restart(job.shape, situation.with_starting(job.members.starting()), restart)
         if isinstance(hoped, NoPlan) or not (cold := hoped.members.difference(resting)):
@@ -87,14 +87,15 @@ class TrainingOn:
         )
         return WarmPlan(plan, warm, tuple(sorted(member.device for member in cold)), lost)
 
-    def _may_shrink(self, situation: PlannerInput) -> bool:
+    def _may_shrink(self, situation: PlannerInput, loaded_step: int) -> bool:
         job = self._job
         rules = job.shape.megatron
         if not rules.may_train_on or self._in_place.start_seconds < SHORT_WAIT_SECONDS:
             return False
         # A rerun or a new size needs its own layout, and a warm-up needs a job that has trained.
         is_free = job.may_resize and not situation.is_resized
-        return is_free and job.step_in_flight() > rules.first_step
+        # A step's snapshot may be complete before its ranks have reported it.
+        return is_free and max(job.step_in_flight(), loaded_step + 1) > rules.first_step
 
     def _would_pause_again(
         self, before: Plan, plan: Plan, cold: Set[Member], can_warm_up: bool

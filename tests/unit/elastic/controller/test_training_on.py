@@ -298,3 +298,18 @@ def test_a_rerun_that_a_kill_interrupts_keeps_its_layout(successors):
     stage.run()
     stage.replace(kill(stage))
     assert (stage.plan.generation, stage.plan.pending_rerun.step, len(stage.ranks)) == (3, 5, 8)
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+def test_the_snapshot_of_an_unreported_first_step_shows_that_a_job_has_trained(
+    successors, has_snapshot
+):
+    shape = shape_of(replicas=4, batch=24, why_new_processes="", may_train_on=True)
+    stage = MegatronStage(replace(shape, steps=100_000), successors=successors, runs=False)
+    stage.now += 180
+    stage.run()
+    if has_snapshot:
+        stage.snapshot(0)
+    kill(stage)
+    # A new leader does not know how long the first start took, and so has no forecast.
+    assert ("so the job trains on" in stage.plan.reason) == (has_snapshot and not successors)
