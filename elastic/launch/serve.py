@@ -73,8 +73,10 @@ CHART_ETCD_SECONDS = 180.0
 """The time that the Helm chart's etcd may take to get its volumes and start, without an alarm."""
 STORE_SECONDS = 10.0
 """The time for which a leader that is shutting down waits for the store."""
+SIGNAL_SECONDS = 5.0
+"""The time that it gives agents which were signaled with it to say so, even on busy hosts."""
 LOOK_SECONDS = 1.0
-"""The time between its looks at the agents, in which those that were signaled with it drain."""
+"""The time between its later looks at them."""
 REPLACEMENT_SECONDS = 180.0
 """How long an agent without usable GPUs fails /healthz before it exits. The chart's probe takes two
 minutes to act."""
@@ -272,13 +274,14 @@ async def joined_agent(
 
 async def until_drained(store: Store, job: str) -> None:
     """Wait until no agent is draining, including agents signaled at about the same time."""
+    await asyncio.sleep(SIGNAL_SECONDS)
     with suppress(TimeoutError):
         while True:
-            await asyncio.sleep(LOOK_SECONDS)
             agents = await asyncio.wait_for(read_agents(store, job), STORE_SECONDS)
             is_over = await store.get(stop_key(job)) is not None
             if not is_over and not any(agent.draining for agent in agents):
                 return
+            await asyncio.sleep(LOOK_SECONDS)
 
 
 @asynccontextmanager
