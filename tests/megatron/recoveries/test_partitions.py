@@ -31,8 +31,8 @@ def _network():
         pytest.skip(str(refused))
 
 
-def start_two_nodes(job, **health):
-    job.configure(nodes=2, store=OWN_ETCD, faults={"partitions": True}, health=health)
+def start_two_nodes(job, *flags, **health):
+    job.configure(*flags, nodes=2, store=OWN_ETCD, faults={"partitions": True}, health=health)
     over_tcp = partial(tcp_nccl.install_with, tcp_nccl.variables(job.folder / "nccl"))
     launcher = job.start("run", patches=[over_tcp])
     job.trains_with(*BOTH)
@@ -79,7 +79,8 @@ def test_a_node_that_is_cut_off_commits_nothing_and_comes_back(job, stock):
 
 
 def test_nodes_that_cannot_reach_each_other_for_a_while_blame_nobody(job, stock):
-    launcher = start_two_nodes(job, progress_floor_seconds=4)
+    # If the cut finds the ranks between two iterations, only Megatron's timeout ends their wait.
+    launcher = start_two_nodes(job, "--distributed-timeout-minutes 1", progress_floor_seconds=4)
 
     isolate(launcher, "on")
     job.wait_for(lambda: job.entries("hang"))
