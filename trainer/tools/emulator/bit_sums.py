@@ -31,5 +31,6 @@ def launch(layout: Any, tensors: Mapping[int, Tensor], values: Tensor) -> None:
             continue
         words = tensors[number].view(_WORDS[tensors[number].itemsize])
         column = words.as_strided((length, 1), (1, 1), words.storage_offset() + start)
-        unsigned = column.long() & (1 << 8 * words.itemsize) - 1
-        torch.sum(unsigned * weights[:length], 0, out=row)
+        mask = (1 << 8 * words.itemsize) - 1
+        # The real kernel needs no memory, so this makes only one temporary tensor.
+        torch.sum(column.expand(-1, 2).long().bitwise_and_(mask).mul_(weights[:length]), 0, out=row)
