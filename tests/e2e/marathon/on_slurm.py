@@ -167,11 +167,16 @@ def repair_node(course, rng):
 def kill_launcher(course, rng):
     """srun's task dies, on a node that stays healthy."""
     _make_growth_pay(course)
-    process = any_rank(course, rng)
+    ranks = course.ranks
+    process = rank = any_rank(course, rng)
     while process.parent().name() != "slurmstepd":
         process = process.parent()
     course.say(f"  Killed the task on {process.environ()['SLURMD_NODENAME']}.")
     process.kill()
+    # The node may first be quarantined, and its return would then fall into the next trouble.
+    course.until(
+        "the node's return", lambda: course.ranks >= ranks and rank.pid not in course.pids.values()
+    )
 
 
 def _make_growth_pay(course):
